@@ -1,4 +1,4 @@
-//! The steps before the commit. A failure of the coordinator rolls the operation back, and a standby that fails late is cloned.
+//! The steps before the commit. If the coordinator fails, the operation is rolled back. A standby that fails in a late phase is cloned.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::types::operation::request::Request;
 use crate::types::operation::{CatchUp, Operation, Phase, Progress, Restored};
 use crate::types::server::StopHook;
 
-/// The slowest rate at which a standby verifies and syncs the new files, in bytes per second. It cannot report progress meanwhile.
-const SLOWEST: u64 = 5 << 20;
+/// The lowest expected rate, in bytes per second, at which a standby verifies and syncs the new files. It reports no progress meanwhile.
+const MIN_LINK_RATE: u64 = 5 << 20;
 
 impl Operator {
     pub(super) async fn attempt(&self, attempt: Attempt, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
@@ -102,7 +102,7 @@ impl Operator {
             if self.me() != operation.coordinator {
                 operation.catch_up.finished.insert(self.me().to_owned(), 0);
             }
-            // Only the comparison with another member can have found one.
+            // At this point, a problem can only come from the comparison with another member.
             if let Some(problem) = operation.assessment.problems.pop() {
                 operation.roll_back(&problem);
             }
@@ -110,12 +110,12 @@ impl Operator {
         self.update(operation.id, work.cancel, report).await.map(drop)
     }
 
-    /// Does what needs no outage. The confirmation may have come long after the checks.
+    /// Does the work that needs no outage, and repeats the checks, because the confirmation may have come long after them.
     async fn begin(&self, operation: &Operation, work: Work<'_>) -> Result<()> {
         if let Request::Upgrade { to, .. } = operation.request {
             self.disk.prepare_conversion(operation.id, to, work).await?;
         }
-        // An unfit cluster is refused before the long wait too.
+        // Check before the long wait as well as after it, so that a refusal comes early.
         self.check_again(operation).await?;
         self.catch_up(operation, work).await?;
         let has_unlogged_tables = until_cancelled(work.cancel, self.disk.has_unlogged_tables()).await?;
@@ -163,7 +163,7 @@ impl Operator {
 
     async fn stop_standby(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
-        // The previous agent may have begun to link.
+        // The previous agent process may have begun to link.
         if self.disk.ledger().bars_start() {
             self.disk.undo(None, work).await?;
         }
@@ -196,8 +196,8 @@ impl Operator {
                 None => true,
             };
             let limit = match &operation.bundle {
-                Some(bundle) => Limit::WithoutProgress(STANDBY + Duration::from_secs(bundle.bytes / SLOWEST)),
-                // After a restore a standby is cloned in any case, so its shutdown is not worth a longer outage.
+                Some(bundle) => Limit::WithoutProgress(STANDBY + Duration::from_secs(bundle.bytes / MIN_LINK_RATE)),
+                // After a restore every standby is cloned anyway, so waiting for its shutdown does not justify a longer outage.
                 None => Limit::InAll(STANDBY),
             };
             self.await_standbys(limit, work, is_done).await?;
@@ -228,7 +228,7 @@ impl Operator {
             let cloned = stored.standbys().filter(|(name, progress)| stored.links(name) && **progress != Progress::Linked);
             let notes: Vec<_> = cloned.map(|(name, progress)| format!("{name} is cloned: {}", plan::why_unfinished(progress))).collect();
             notes.iter().for_each(|note| stored.note(note));
-            // A restore has listed the unlogged tables among its losses.
+            // A restore has already listed the unlogged tables among its losses.
             let keeps_unlogged_tables = stored.request.is_upgrade() && stored.unlogged_timeline.is_some();
             stored.unlogged_timeline = keeps_unlogged_tables.then_some(data.timeline);
             stored.phase = Phase::Committed;

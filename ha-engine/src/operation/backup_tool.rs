@@ -1,4 +1,4 @@
-//! The port through which the backup task reaches the server and the backup command.
+//! The interface through which the backup task accesses the server and runs the backup command.
 
 use std::fmt;
 
@@ -13,12 +13,12 @@ pub(super) trait Tool: Send + Sync + fmt::Debug {
     /// Takes a backup of the running primary. Dropping the future kills the command and its descendants.
     async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()>;
 
-    /// Kills what is left of an earlier backup.
+    /// Kills any processes that remain from an earlier backup.
     async fn end_backup(&self) -> Result<()>;
 
     async fn is_archiving_off(&self) -> Result<bool>;
 
-    /// What the running backup's processes have read and written on this host.
+    /// Returns the number of bytes that the running backup's processes have read and written on this host.
     async fn bytes_moved_by_backup(&self) -> u64;
 
     fn backup_progress(&self) -> Option<String>;

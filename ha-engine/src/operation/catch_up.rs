@@ -1,11 +1,11 @@
-//! The work that grows with the data, done while the primary serves and the cluster can still fail over.
+//! Does the work that grows with the data size before the outage, while the primary serves clients and the cluster can still fail over.
 //!
 //! ```text
 //!   archiver, logical consumers ─► checkpoint on the primary ─► each standby replays it, and runs a restartpoint ─► the hold
 //!                                  └───────────────── again, while that gets shorter ──────────────────────────┘
 //! ```
 //!
-//! Clients keep dirtying buffers meanwhile, so each round leaves the next what they have written during it.
+//! Clients keep dirtying buffers in the meantime, so each round flushes the writes from the previous one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,18 +24,18 @@ use crate::cancel::Cancel;
 use crate::stall::Stall;
 use crate::types::operation::Operation;
 
-/// How long the coordinator waits for standbys whose agents respond, and report no progress.
+/// How long the coordinator waits for standbys whose agents respond but report no progress.
 pub(super) const STANDBY: Duration = Duration::from_secs(60);
 
 /// The interval between two probes of a late standby's agent. After two failures the coordinator stops waiting.
-const PROBE: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A round that takes no longer leaves too little for another.
-const QUICK: Duration = Duration::from_secs(2);
+/// A round that takes at most this long leaves too few dirty buffers to justify another round.
+const SHORT_ROUND: Duration = Duration::from_secs(2);
 
-const MOST_ROUNDS: usize = 4;
+const MAX_ROUNDS: usize = 4;
 
-/// How long the coordinator waits for standbys.
+/// The timeout for the coordinator's wait for standbys: since their last progress, or in total.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Limit {
     WithoutProgress(Duration),
@@ -43,11 +43,11 @@ pub(super) enum Limit {
 }
 
 impl Operator {
-    /// Runs on the coordinator. Only an upgrade fails for a standby or a reader of the WAL, because a restore replaces what they have.
+    /// Runs the rounds on the coordinator. A stalled standby or WAL consumer fails only an upgrade, because a restore replaces their data.
     pub(super) async fn catch_up(&self, operation: &Operation, work: Work<'_>) -> Result<()> {
         until_cancelled(work.cancel, self.disk.await_wal_readers(work.cancel)).await??;
         let mut previous = None;
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let began = Instant::now();
             self.flush_cluster(operation, work).await?;
             let took = began.elapsed();
@@ -78,7 +78,7 @@ impl Operator {
         }
     }
 
-    /// A standby's part in a round. Its restartpoint writes nothing until it has replayed a new checkpoint.
+    /// Runs a standby's share of a round. A restartpoint writes nothing until the standby has replayed a new checkpoint.
     pub(super) async fn follow_checkpoint(&self, operation: &Operation, work: Work<'_>) -> Result<()> {
         if operation.request.is_upgrade() {
             until_cancelled(work.cancel, self.disk.await_checkpoint_record(Lsn(operation.catch_up.checkpoint))).await?;
@@ -91,14 +91,14 @@ impl Operator {
         self.update(operation.id, work.cancel, report).await.map(drop)
     }
 
-    /// Runs a checkpoint or a restartpoint. The outer error is a cancellation, and the inner one a stall.
+    /// Runs a checkpoint or a restartpoint. The outer error reports a cancellation, and the inner error a stall.
     pub(super) async fn flush_buffers(&self, cancel: &Cancel) -> Result<Result<()>> {
         let postgres = &*self.engine.postgres;
         let flush = checkpoint::while_progressing(postgres, |text| self.disk.say(text), postgres.flush_buffers(None));
         Ok(until_cancelled(cancel, flush).await?.map(drop))
     }
 
-    /// Waits until each standby is done or has lost its agent, or until `limit`. Returns those that are not done.
+    /// Waits until each standby is done or its agent is unreachable, or until `limit` expires. Returns the standbys that are not done.
     pub(super) async fn await_standbys(
         &self,
         limit: Limit,
@@ -107,7 +107,7 @@ impl Operator {
     ) -> Result<Vec<String>> {
         let (Limit::WithoutProgress(timeout) | Limit::InAll(timeout)) = limit;
         let mut stall = Stall::new(timeout);
-        let mut next_probe = Deadline::after(PROBE);
+        let mut next_probe = Deadline::after(PROBE_INTERVAL);
         let mut failures = 0;
         let mut activities = BTreeMap::new();
         loop {
@@ -122,7 +122,7 @@ impl Operator {
                 let probes = join_all(late.iter().map(|name| self.probe(name, &loaded)));
                 let (probes, ()) = tokio::join!(probes, self.read_activities(&late, &loaded, &mut activities));
                 failures = if probes.iter().all(Result::is_err) { failures + 1 } else { 0 };
-                next_probe = Deadline::after(PROBE);
+                next_probe = Deadline::after(PROBE_INTERVAL);
             }
             let progress = matches!(limit, Limit::WithoutProgress(_)).then(|| activities.clone());
             if failures >= 2 || stall.has_stalled(progress) {
@@ -132,9 +132,9 @@ impl Operator {
         }
     }
 
-    /// Updates what the `late` standbys are doing, and shows it. An agent changes that text only when it makes progress.
+    /// Fetches the progress texts of the `late` standbys, and reports them. An agent changes its text only when it makes progress.
     async fn read_activities(&self, late: &[String], loaded: &Loaded, activities: &mut BTreeMap<String, String>) {
-        let responses = join_all(late.iter().map(|name| self.call(name, loaded, "progress", json!({}), PROBE))).await;
+        let responses = join_all(late.iter().map(|name| self.call(name, loaded, "progress", json!({}), PROBE_INTERVAL))).await;
         for (name, response) in late.iter().zip(responses) {
             if let Some(text) = response.ok().and_then(|body| serde_json::from_slice(&body).ok()) {
                 activities.insert(name.clone(), text);
@@ -145,9 +145,10 @@ impl Operator {
     }
 }
 
-/// A round that is hardly shorter than the `previous` one shows that the clients dirty buffers as fast as the servers write them.
+/// Whether another round would shorten the outage. A round that is barely shorter than the `previous` one shows that the clients dirty
+/// buffers as fast as the servers write them.
 fn is_worth_another_round(took: Duration, previous: Option<Duration>) -> bool {
-    took > QUICK && previous.is_none_or(|previous| took < previous * 3 / 4)
+    took > SHORT_ROUND && previous.is_none_or(|previous| took < previous * 3 / 4)
 }
 
 #[cfg(test)]
@@ -155,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_continue_only_while_they_are_long_and_get_shorter() {
+    fn rounds_repeat_only_while_long_and_shrinking() {
         for (took, previous, expected) in [(1, None, false), (120, None, true), (30, Some(120), true), (110, Some(120), false)] {
             assert_eq!(is_worth_another_round(Duration::from_secs(took), previous.map(Duration::from_secs)), expected, "{took}");
         }

@@ -1,4 +1,4 @@
-//! Judges a checkpoint or a restartpoint by its progress. It takes as long as the dirty buffers require.
+//! Monitors the progress of a checkpoint or a restartpoint. A fixed timeout would not work: the duration depends on the dirty buffers.
 
 use std::time::Duration;
 
@@ -9,15 +9,16 @@ use crate::ports::Postgres;
 use crate::stall::Stall;
 
 /// How long the checkpointer may be idle. The coordinator waits longer than this for a standby.
-const IDLE: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// How long it may be busy without writing a page, as in `fsync`. A disk that hangs looks the same.
-const BUSY: Duration = Duration::from_secs(180);
+/// How long the checkpointer may be busy without writing a page, as in `fsync`. A hung disk looks the same.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(180);
 
-const PAGE: u64 = 8192;
-const POLL: Duration = Duration::from_secs(1);
+const PAGE_SIZE: u64 = 8192;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work`, which waits for the checkpointer and must be safe to drop. `report` gets a new text after each progress.
+/// Runs `work`, and fails if the checkpointer stalls. `work` waits for the checkpointer and must be safe to drop. `report` receives a new
+/// text whenever there is progress.
 pub(super) async fn while_progressing<T>(postgres: &dyn Postgres, report: impl Fn(String), work: impl Future<Output = T>) -> Result<T> {
     let watch = async {
         let mut watch = Watch::new();
@@ -30,7 +31,7 @@ pub(super) async fn while_progressing<T>(postgres: &dyn Postgres, report: impl F
     }
 }
 
-/// The same for `work` that has its own limit.
+/// Runs `work` and reports the checkpointer's progress, but ignores a stall. `work` must have its own timeout.
 pub(super) async fn reporting<T>(postgres: &dyn Postgres, report: impl Fn(String), work: impl Future<Output = T>) -> T {
     let watch = async {
         let mut watch = Watch::new();
@@ -46,7 +47,7 @@ pub(super) async fn reporting<T>(postgres: &dyn Postgres, report: impl Fn(String
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum Status {
     Progress,
     Unchanged,
     Stalled,
@@ -55,7 +56,7 @@ enum Verdict {
 struct Watch {
     began: Instant,
     last: Option<u64>,
-    /// The reading after the last page.
+    /// The counter's value when it last advanced by at least a page.
     written: u64,
     idle: Stall<u64>,
     busy: Stall<u64>,
@@ -63,30 +64,30 @@ struct Watch {
 
 impl Watch {
     fn new() -> Self {
-        Self { began: Instant::now(), last: None, written: 0, idle: Stall::new(IDLE), busy: Stall::new(BUSY) }
+        Self { began: Instant::now(), last: None, written: 0, idle: Stall::new(IDLE_TIMEOUT), busy: Stall::new(BUSY_TIMEOUT) }
     }
 
-    /// Returns whether the checkpointer has stalled. One that cannot be observed never does.
+    /// Returns whether the checkpointer has stalled. A checkpointer that cannot be observed never counts as stalled.
     async fn poll(&mut self, postgres: &dyn Postgres, report: &impl Fn(String)) -> bool {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         let Some(reading) = postgres.checkpoint_progress().await else { return false };
-        let verdict = self.judge(reading);
-        if verdict == Verdict::Progress {
+        let status = self.observe(reading);
+        if status == Status::Progress {
             report(format!("writing buffers to disk for {} s", self.began.elapsed().as_secs()));
         }
-        verdict == Verdict::Stalled
+        status == Status::Stalled
     }
 
-    fn judge(&mut self, reading: u64) -> Verdict {
-        if reading.abs_diff(self.written) >= PAGE {
+    fn observe(&mut self, reading: u64) -> Status {
+        if reading.abs_diff(self.written) >= PAGE_SIZE {
             self.written = reading;
         }
         let is_idle = self.idle.has_stalled(reading);
         let writes_nothing = self.busy.has_stalled(self.written);
         if is_idle || writes_nothing {
-            return Verdict::Stalled;
+            return Status::Stalled;
         }
-        if self.last.replace(reading) == Some(reading) { Verdict::Unchanged } else { Verdict::Progress }
+        if self.last.replace(reading) == Some(reading) { Status::Unchanged } else { Status::Progress }
     }
 }
 
@@ -96,13 +97,13 @@ mod tests {
 
     /// The checkpointer writes a page every 30 s for ten minutes, and then is idle or hangs in the kernel.
     #[tokio::test(start_paused = true)]
-    async fn only_a_checkpoint_without_progress_stalls() {
-        for (is_in_kernel, limit) in [(false, IDLE), (true, BUSY)] {
+    async fn checkpoint_stalls_only_without_progress() {
+        for (is_in_kernel, limit) in [(false, IDLE_TIMEOUT), (true, BUSY_TIMEOUT)] {
             let mut watch = Watch::new();
             let began = Instant::now();
-            let reading = |second: u64| second.min(600) / 30 * PAGE + u64::from(is_in_kernel && second > 600) * (second % 2);
-            while watch.judge(reading(began.elapsed().as_secs())) != Verdict::Stalled {
-                sleep(POLL).await;
+            let reading = |second: u64| second.min(600) / 30 * PAGE_SIZE + u64::from(is_in_kernel && second > 600) * (second % 2);
+            while watch.observe(reading(began.elapsed().as_secs())) != Status::Stalled {
+                sleep(POLL_INTERVAL).await;
             }
             assert_eq!(began.elapsed(), Duration::from_secs(600) + limit);
         }

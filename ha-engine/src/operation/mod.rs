@@ -1,15 +1,15 @@
-//! Cluster operations, which replace the cluster's data: a major upgrade, the way back from it, and a point-in-time restore.
+//! Cluster operations, which replace the cluster's data: a major upgrade, a return to the previous version, and a point-in-time restore.
 //!
 //! ```text
 //!   preparing ─► ready ─► confirmed ─► stopping ─► converting ─► installing ─► committed ─► starting ─► finishing ─► done
 //!   └──────────────────────────────── rolled back ◄────────────────────────┘
 //! ```
 //!
-//! The agents coordinate through one record in the store. Each reads it, chooses its `next` step, carries that out and reports it. A client
-//! only starts, confirms and watches. The HA rules know nothing of this: the engine is suspended from `stopping` until a node's data reflect
-//! the outcome, and then starts, elects and clones as usual.
+//! The agents coordinate through one record in the store. Each agent reads the record, chooses its `next` step, runs that step and records
+//! the result. A client only starts, confirms and monitors the operation. The HA rules are not involved: the engine is suspended from
+//! `stopping` until the node's data reflects the outcome, and then starts, elects and clones as usual.
 //!
-//! The same record holds the state of the cluster's [`Backups`], which a second task takes on the primary.
+//! The same record holds the state of the cluster's [`Backups`]. A second task takes the backups on the primary.
 
 mod attempts;
 mod backup_task;
@@ -60,44 +60,44 @@ pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
 #[doc(hidden)]
 pub use crate::types::zoned_time::{ZonedTime, in_utc_with_age};
 
-/// What an [`Operator`] needs from its agent.
+/// The services that an [`Operator`] needs from its agent.
 #[async_trait]
 pub trait Host: Send + Sync + fmt::Debug {
-    /// This node's settings, as last reloaded.
+    /// Returns this node's settings, as last reloaded.
     fn settings(&self) -> OperationSettings;
 
     /// Sends `POST /operation/ROUTE` to the agent at `api_url`, and returns the status and the body of its response.
     async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String>;
 
-    /// This node's settings as they would be with the dynamic configuration `document`. Only a recovery from a backup needs them.
+    /// Returns this node's settings as they would be with the dynamic configuration `document`. Only a recovery from a backup needs them.
     ///
     /// # Errors
     ///
-    /// The message for a document that cannot be used. The default always fails.
+    /// Returns a message if the document cannot be used. The default implementation always fails.
     fn preview(&self, _document: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, String> {
         Err("this program does not implement `Host::preview`".to_owned())
     }
 
-    /// Whether this node has been a member. It then does not create a cluster from a backup again.
+    /// Returns whether this node has been a member of a cluster. If it has, it does not create a cluster from a backup again.
     async fn membership(&self) -> Membership {
         Membership::Unrecorded
     }
 }
 
-/// Why a request was not carried out.
+/// The reason why a request was not carried out.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The request is invalid, or the cluster is not fit for it.
+    /// The request is invalid, or the cluster's state does not allow it.
     #[error("{0}")]
     Invalid(String),
-    /// The state of the current operation forbids it.
+    /// The request conflicts with the state of the current operation.
     #[error("{0}")]
     Conflict(String),
     /// The request for files has no valid token.
     #[error("no standby of a running upgrade has this token")]
     Denied,
-    /// The store or the disk has failed. A write may have happened.
+    /// The store or the disk has failed. A write may have been applied.
     #[error("{0}")]
     Failed(String),
 }
@@ -108,13 +108,13 @@ impl From<anyhow::Error> for Refusal {
     }
 }
 
-/// One node's part in cluster operations.
+/// Runs this node's share of cluster operations and backups.
 #[derive(Debug)]
 pub struct Operator {
     engine: EngineHandle,
     disk: Arc<dyn Disk>,
     backups: Arc<dyn backup_tool::Tool>,
-    /// The same, for pgBackRest's repositories. The simulation has none.
+    /// The concrete type behind `disk`, which gives access to pgBackRest's repositories. `None` in the simulation.
     node: Option<Arc<Node>>,
     recovery: Mutex<Option<RecoveryState>>,
     readings: backup_task::Readings,
@@ -124,7 +124,7 @@ pub struct Operator {
     stop: CancelSource,
 }
 
-/// One read of the store.
+/// The result of one read of the store.
 #[derive(Debug)]
 struct Loaded {
     view: ClusterView,
@@ -143,15 +143,15 @@ impl Loaded {
 }
 
 impl Operator {
-    /// Call it before the engine starts, and [`Operator::run`] afterwards.
+    /// Reads this node's marker file and creates the operator. Call it before the engine starts, and [`Operator::run`] afterwards.
     ///
     /// # Errors
     ///
-    /// The message for a marker file that cannot be read. The agent must not start then.
+    /// Returns a message if the marker file cannot be read. The agent must not start in that case.
     pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
         let settings = host.settings();
         let node = Arc::new(Node::open(postgres, &settings).await?);
-        // PostgreSQL needs pgBackRest's configuration from its start on. The agent reports a failure, and tries again.
+        // PostgreSQL needs pgBackRest's configuration as soon as it starts. The agent reports a failure later, and retries.
         if let Some(repository) = &settings.repository {
             let _ = node.pgbackrest(repository).await;
         }
@@ -160,7 +160,7 @@ impl Operator {
 
     fn on<D: Disk + backup_tool::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
         let backups = Arc::clone(&disk);
-        change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
+        change_gate(&engine.gate, |gate| copy_ledger_to_gate(&*disk, gate));
         let hold = runner::Hold::default();
         Self {
             engine,
@@ -176,7 +176,7 @@ impl Operator {
         }
     }
 
-    /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.
+    /// Cancels the running step, after which [`Operator::run`] returns. The engine must keep running until then.
     pub fn stop(&self) {
         self.stop.cancel();
     }
@@ -199,12 +199,12 @@ impl Operator {
         }
     }
 
-    /// Also ends a step's [suspension](Self::suspend), unless the files are in mid-exchange.
+    /// Passes the ledger to the engine. This also ends a step's [suspension](Self::suspend), unless the ledger forbids a start.
     fn publish_ledger(&self) {
-        self.tell_engine(|gate| show_ledger(&*self.disk, gate));
+        self.tell_engine(|gate| copy_ledger_to_gate(&*self.disk, gate));
     }
 
-    /// Waits until the engine leaves the server to the running step.
+    /// Asks the engine to suspend itself, and waits until the running step has exclusive control of the server.
     async fn suspend(&self, cancel: &Cancel) -> Result<()> {
         self.tell_engine(|gate| gate.is_wanted = true);
         let mut gate = self.engine.gate.subscribe();
@@ -217,13 +217,13 @@ impl Operator {
         Ok(Loaded { record: Record::read(&key, &view).map_err(anyhow::Error::msg)?, view, revision: key.revision })
     }
 
-    /// Writes the record of `loaded`. Returns `false` if the stored one has changed since the read.
+    /// Writes the record of `loaded`. Returns `false` if the stored record has changed since it was read.
     async fn store(&self, loaded: &Loaded) -> Result<bool> {
         let text = serde_json::to_string(&loaded.record)?;
         Ok(self.engine.dcs.set_operation(&text, loaded.revision.as_ref(), self.deadline()).await?.is_applied())
     }
 
-    /// Applies `change` to the stored record. It tries once, and then until it is cancelled, so `change` must be idempotent.
+    /// Applies `change` to the stored record. Tries at least once and retries until cancelled, so `change` must be idempotent.
     async fn write(&self, cancel: &Cancel, change: impl Fn(&mut Loaded) -> Result<()> + Sync) -> Result<Loaded> {
         loop {
             let written = match self.load().await {
@@ -233,7 +233,7 @@ impl Operator {
                 }
                 Err(error) => Err(error),
             };
-            let pause = match written {
+            let delay = match written {
                 Ok(Some(loaded)) => return Ok(loaded),
                 Ok(None) => Duration::from_millis(fastrand::u64(2..20)),
                 Err(error) => {
@@ -241,11 +241,11 @@ impl Operator {
                     Duration::from_secs(1)
                 }
             };
-            until_cancelled(cancel, tokio::time::sleep(pause)).await?;
+            until_cancelled(cancel, tokio::time::sleep(delay)).await?;
         }
     }
 
-    /// Applies `change` to the operation `id`, if that is the current one.
+    /// Applies `change` to the operation `id`, if that is the current operation.
     async fn update(&self, id: u64, cancel: &Cancel, change: impl Fn(&mut Operation) + Sync) -> Result<Loaded> {
         self.write(cancel, |loaded| {
             loaded.record.change_operation(id, self.engine.clock.wall(), &change);
@@ -254,7 +254,7 @@ impl Operator {
         .await
     }
 
-    /// Moves `operation` to `phase` and applies `change`, unless it has left its phase meanwhile.
+    /// Moves `operation` to `phase` and applies `change`, unless the stored phase has changed in the meantime.
     async fn advance(&self, operation: &Operation, phase: Phase, work: Work<'_>, change: impl Fn(&mut Operation) + Sync) -> Result<()> {
         let advance = |stored: &mut Operation| {
             if stored.phase == operation.phase {
@@ -266,14 +266,14 @@ impl Operator {
     }
 }
 
-fn show_ledger(disk: &dyn Disk, gate: &mut Gate) {
+fn copy_ledger_to_gate(disk: &dyn Disk, gate: &mut Gate) {
     let ledger = disk.ledger();
     gate.applied = Some(ledger.applied);
     gate.is_wanted = ledger.bars_start();
     gate.is_parked = ledger.parked;
 }
 
-/// Runs `work`, which must be safe to drop.
+/// Runs `work` until it completes or `cancel` fires. `work` must be safe to drop.
 async fn until_cancelled<T>(cancel: &Cancel, work: impl Future<Output = T>) -> Result<T> {
     tokio::select! {
         biased;

@@ -1,4 +1,4 @@
-//! Chooses a node's next step from the record, the lock and its own files. Pure.
+//! Chooses a node's next step from the operation record, the leader lock and the node's own files. Performs no I/O.
 
 use std::fmt;
 
@@ -11,11 +11,11 @@ use crate::types::operation::{Fate, Operation, Phase, Progress, Record};
 pub(super) enum Step {
     /// A step whose failure ends this node's attempt.
     Attempt(Attempt),
-    /// Reports such a failure.
+    /// Reports the failure of an attempt.
     Fail(String),
     RollBack(String),
     Advance(Phase),
-    /// A standby's part in one round before the hold.
+    /// Runs a standby's share of one catch-up round, before the clients are held.
     CatchUp,
     Undo,
     ResetStore,
@@ -80,16 +80,16 @@ impl fmt::Display for Step {
     }
 }
 
-/// What a node knows.
+/// The inputs from which a node chooses its next step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts<'a> {
     pub(super) me: &'a str,
     pub(super) view: &'a ClusterView,
     pub(super) record: &'a Record,
     pub(super) ledger: &'a Ledger,
-    /// Known only while the node [has to settle](must_settle).
+    /// The state of the data directory. Set only while it [may not reflect the last cutover](must_settle).
     pub(super) data: Option<Data>,
-    /// What this process has tried for the current operation, and why the last of it failed.
+    /// The steps that this process has tried for the current operation. `failure` is the error of the last one.
     pub(super) attempted: &'a [Attempt],
     pub(super) failure: Option<&'a str>,
     pub(super) has_stopped: bool,
@@ -108,7 +108,7 @@ impl Facts<'_> {
         self.leader().is_some() && self.leader() != Some(self.me)
     }
 
-    /// The phase of operation `id`. A replaced one has ended.
+    /// Returns the phase of operation `id`. An operation that has been replaced in the record counts as done.
     fn phase_of(&self, id: u64) -> Phase {
         match &self.record.operation {
             Some(operation) if operation.id == id => operation.phase,
@@ -123,11 +123,11 @@ impl Facts<'_> {
         }
     }
 
-    fn is_settled(&self) -> bool {
+    fn reflects_cutover(&self) -> bool {
         !must_settle(self.record, self.ledger)
     }
 
-    /// The first of `attempts` that this process has not made.
+    /// Returns the first of `attempts` that this process has not tried.
     fn first_untried(&self, attempts: &[Attempt]) -> Option<Step> {
         attempts.iter().copied().find(|attempt| !self.attempted.contains(attempt)).map(Step::Attempt)
     }
@@ -138,23 +138,23 @@ pub(super) fn must_settle(record: &Record, ledger: &Ledger) -> bool {
     ledger.parked || record.cutover_after(ledger.applied).is_some()
 }
 
-/// A node puts its own files in order before it works on the current operation.
+/// Returns the node's next step, if it has one. Pending work on its own files comes before work on the current operation.
 pub(super) fn next(facts: &Facts<'_>) -> Option<Step> {
-    if let Some(step) = close_stage(facts) {
+    if let Some(step) = step_to_close_stage(facts) {
         return Some(step);
     }
-    if let Some(step) = settle(facts) {
+    if let Some(step) = step_to_apply_cutover(facts) {
         return Some(step);
     }
     if facts.ledger.superseded.is_some() && is_clone_complete(facts) {
         return Some(Step::RemoveSuperseded);
     }
     let operation = facts.record.operation.as_ref()?;
-    if operation.phase < Phase::Committed { before_commit(facts, operation) } else { after_commit(facts, operation) }
+    if operation.phase < Phase::Committed { step_before_commit(facts, operation) } else { step_after_commit(facts, operation) }
 }
 
-/// Undoes the local changes that will never be committed, and cleans up where another step waits for that.
-fn close_stage(facts: &Facts<'_>) -> Option<Step> {
+/// Returns the step that undoes local changes which will never be committed, or that cleans up if another step is waiting for that.
+fn step_to_close_stage(facts: &Facts<'_>) -> Option<Step> {
     let stage = facts.ledger.stage.as_ref()?;
     let phase = facts.phase_of(stage.id);
     match stage.outcome {
@@ -168,8 +168,8 @@ fn close_stage(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-/// Brings the data directory in line with the last cutover.
-fn settle(facts: &Facts<'_>) -> Option<Step> {
+/// Returns the step that brings the data directory in line with the last cutover.
+fn step_to_apply_cutover(facts: &Facts<'_>) -> Option<Step> {
     let id = facts.record.cutover_after(facts.ledger.applied).map_or(0, |cutover| cutover.id);
     let phase = facts.phase_of(id);
     let fate = facts.fate_in(id);
@@ -181,9 +181,9 @@ fn settle(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-/// Before the cluster has a primary on the new data.
+/// Returns the step for a node with the new data, while the cluster has no primary on that data yet.
 fn start_installed_data(facts: &Facts<'_>, phase: Phase) -> Option<Step> {
-    // The lock holder updates the store. Without one, any node with the new data does.
+    // The lock holder updates the store. If the lock is free, any node with the new data does.
     if phase == Phase::Committed {
         return if facts.is_led_by_another() { None } else { Some(Step::ResetStore) };
     }
@@ -199,7 +199,7 @@ fn replace_former_data(facts: &Facts<'_>, phase: Phase, fate: Option<Fate>) -> O
     if !facts.ledger.parked || !facts.has_stopped {
         return Some(Step::Park);
     }
-    // Until a primary runs on the new data, these may be the only usable copy.
+    // Until a primary runs on the new data, the former data may be the only usable copy.
     if phase < Phase::Finishing || !has_other_primary(facts) {
         return None;
     }
@@ -220,14 +220,14 @@ fn has_other_primary(facts: &Facts<'_>) -> bool {
 }
 
 fn is_clone_complete(facts: &Facts<'_>) -> bool {
-    if !facts.is_settled() || facts.ledger.stage.is_some() {
+    if !facts.reflects_cutover() || facts.ledger.stage.is_some() {
         return false;
     }
     facts.is_running
 }
 
-fn before_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
-    // Any node rolls back for a lost coordinator, and the usual failover follows.
+fn step_before_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
+    // If the coordinator has lost the lock, any node rolls the operation back, and a normal failover follows.
     if has_lost_lock(facts, operation) {
         let may_have_switched = operation.request.is_upgrade() && operation.phase == Phase::Installing;
         let remedy = if may_have_switched { "; if its `quorate.upgrade_hook` has switched the archive, switch that back" } else { "" };
@@ -247,11 +247,11 @@ fn before_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
     if let Some(name) = missing_member(facts, operation) {
         return Some(Step::RollBack(format!("{name} has left the cluster")));
     }
-    if facts.me == operation.coordinator { as_coordinator(facts, operation) } else { as_standby(facts, operation, progress) }
+    if facts.me == operation.coordinator { coordinator_step(facts, operation) } else { standby_step(facts, operation, progress) }
 }
 
 fn has_lost_lock(facts: &Facts<'_>, operation: &Operation) -> bool {
-    // The kept member coordinates the way back without the lock.
+    // The kept member coordinates `--go-back` without holding the lock.
     if operation.request.goes_back() {
         return false;
     }
@@ -262,7 +262,7 @@ fn has_lost_lock(facts: &Facts<'_>, operation: &Operation) -> bool {
     }
 }
 
-/// A member without a key, for which the operation would wait forever.
+/// Returns a member whose key is missing, and for which the operation would wait forever.
 fn missing_member<'a>(facts: &Facts<'_>, operation: &'a Operation) -> Option<&'a str> {
     for (name, progress) in &operation.members {
         let is_awaited = *name == operation.coordinator || *progress == Progress::Pending;
@@ -273,8 +273,8 @@ fn missing_member<'a>(facts: &Facts<'_>, operation: &'a Operation) -> Option<&'a
     None
 }
 
-fn as_coordinator(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
-    // Only the process that began the cutover has its preparation and holds the clients.
+fn coordinator_step(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
+    // Only the process that began the cutover has the prepared state and holds the clients.
     if operation.phase >= Phase::Stopping && !facts.attempted.contains(&Attempt::Begin) {
         return Some(Step::RollBack(format!("the agent of {} was restarted", operation.coordinator)));
     }
@@ -291,7 +291,7 @@ fn as_coordinator(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
     }
 }
 
-fn as_standby(facts: &Facts<'_>, operation: &Operation, progress: &Progress) -> Option<Step> {
+fn standby_step(facts: &Facts<'_>, operation: &Operation, progress: &Progress) -> Option<Step> {
     if *progress == Progress::Linked {
         return None;
     }
@@ -304,13 +304,13 @@ fn as_standby(facts: &Facts<'_>, operation: &Operation, progress: &Progress) -> 
     }
 }
 
-fn after_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
+fn step_after_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
     if operation.phase.has_ended() {
         let has_reported = *operation.members.get(facts.me)? == Progress::Finished;
         return if has_reported || awaits_data(facts, operation) { None } else { Some(Step::Finish) };
     }
     // The primary on the new data completes the operation, whether or not it is the coordinator.
-    if !facts.is_primary || !facts.is_settled() {
+    if !facts.is_primary || !facts.reflects_cutover() {
         return None;
     }
     match operation.phase {
@@ -325,8 +325,8 @@ fn after_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
 /// Whether this node has yet to adopt or clone the new data.
 fn awaits_data(facts: &Facts<'_>, operation: &Operation) -> bool {
     match facts.fate_in(operation.id) {
-        Some(Fate::Installed) => !facts.is_settled(),
-        Some(Fate::Discarded | Fate::SetAside) => !facts.is_settled() || !facts.is_running,
+        Some(Fate::Installed) => !facts.reflects_cutover(),
+        Some(Fate::Discarded | Fate::SetAside) => !facts.reflects_cutover() || !facts.is_running,
         Some(Fate::Kept) | None => false,
     }
 }

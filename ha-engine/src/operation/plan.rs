@@ -1,4 +1,4 @@
-//! The pure decisions about a whole operation: whether it may begin, and what its commit means for each member.
+//! Decisions about a whole operation: whether it may begin, and what its commit means for each member. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::types::observation::STREAMING;
 use crate::types::operation::request::{Assessment, Request};
 use crate::types::operation::{CatchUp, Cutover, FORMER_DATA, Fate, Identity, Operation, Phase, Progress, Record, Restored};
 
-/// The operation for `request` at the Unix time `now`. Its assessment has the reasons, if the cluster must refuse it.
+/// Builds the operation for `request` at the Unix time `now`. If the request must be refused, the assessment lists the problems.
 pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig, record: &Record, now: u64) -> Operation {
     if request.is_rehearsal() {
         return plan_rehearsal(view, config, record, now);
@@ -21,7 +21,7 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
     };
     let (members, parked): (Vec<&Member>, Vec<&Member>) =
         view.members.iter().partition(|member| !is_parked(member) || member.name == coordinator);
-    let mut assessment = Assessment { problems: obstacles(request, view, config, coordinator, &members), ..Assessment::default() };
+    let mut assessment = Assessment { problems: find_problems(request, view, config, coordinator, &members), ..Assessment::default() };
     let is_present = |slot: &&String| view.members.iter().any(|member| slot_name_from_member(member.name.as_str()) == **slot);
     let absent = view.status.retain_slots.iter().filter(|slot| !is_present(slot)).map(String::as_str);
     for name in absent.chain(parked.iter().map(|member| member.name.as_str())) {
@@ -50,25 +50,25 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
     } else if let Some(name) = kept(record).filter(|name| parked.iter().any(|member| member.name == *name)) {
         assessment.losses.push(format!("`--go-back` to {name}"));
     }
-    Operation { assessment, ..pending(request, coordinator, &members, record, now) }
+    Operation { assessment, ..new_operation(request, coordinator, &members, record, now) }
 }
 
-/// A rehearsal involves only the primary, and loses nothing.
+/// Builds a restore rehearsal, which involves only the primary and loses no data.
 fn plan_rehearsal(view: &ClusterView, config: &GlobalConfig, record: &Record, now: u64) -> Operation {
     let request = Request::rehearse();
     let coordinator = view.leader_name().map_or("", |name| name.as_str());
     let members = Vec::from_iter(view.leader_member());
-    let mut operation = pending(&request, coordinator, &members, record, now);
+    let mut operation = new_operation(&request, coordinator, &members, record, now);
     let problems = &mut operation.assessment.problems;
-    *problems = obstacles(&request, view, config, coordinator, &members);
-    // Its client still follows the record.
+    *problems = find_problems(&request, view, config, coordinator, &members);
+    // The client of the last operation is still polling the record.
     if let Some(last) = record.operation.as_ref().filter(|last| has_unfinished_member(last, view)) {
         problems.push(format!("a member has not finished the {} yet; wait for it", last.request));
     }
     operation
 }
 
-fn pending(request: &Request, coordinator: &str, members: &[&Member], record: &Record, now: u64) -> Operation {
+fn new_operation(request: &Request, coordinator: &str, members: &[&Member], record: &Record, now: u64) -> Operation {
     Operation {
         id: record.operation.as_ref().map_or(0, |last| last.id.saturating_add(1)).max(now),
         request: request.clone(),
@@ -87,7 +87,7 @@ fn pending(request: &Request, coordinator: &str, members: &[&Member], record: &R
     }
 }
 
-/// Whether `request` only waits for the `last` operation. A finished restore or rehearsal is carried out again.
+/// Whether `request` resumes the `last` operation instead of starting a new one. A finished restore or rehearsal is run again.
 pub(super) fn resumes(request: &Request, last: &Operation, view: &ClusterView) -> bool {
     if last.request != *request || last.phase == Phase::RolledBack || last.acknowledged {
         return false;
@@ -102,7 +102,7 @@ fn has_unfinished_member(last: &Operation, view: &ClusterView) -> bool {
     last.members().any(|(name, has_finished)| !has_finished && view.member(&name.into()).is_some())
 }
 
-fn obstacles(request: &Request, view: &ClusterView, config: &GlobalConfig, coordinator: &str, members: &[&Member]) -> Vec<String> {
+fn find_problems(request: &Request, view: &ClusterView, config: &GlobalConfig, coordinator: &str, members: &[&Member]) -> Vec<String> {
     let find = |name: &str| members.iter().find(|member| member.name == name);
     let mut found = Vec::new();
     let mut refuse = |applies: bool, text: &str| found.extend(applies.then(|| text.to_owned()));
@@ -137,14 +137,14 @@ fn obstacles(request: &Request, view: &ClusterView, config: &GlobalConfig, coord
     found
 }
 
-/// Why the prepared `operation` no longer fits the cluster, for which `fresh` is planned now.
+/// Returns why the prepared `operation` no longer fits the cluster. `fresh` is a new plan for the same request.
 pub(super) fn outdated(operation: &Operation, fresh: &Operation) -> Option<String> {
     let names = |operation: &'_ Operation| operation.members.keys().cloned().collect::<BTreeSet<_>>();
     let changed = names(operation).symmetric_difference(&names(fresh)).next().map(|name| format!("{name} has joined or left the cluster"));
     fresh.assessment.problems.first().cloned().or(changed)
 }
 
-/// The cutover from the `former` data to `data`, or why it must not be committed.
+/// Returns the cutover from the `former` data to `data`, or the reason why it must not be committed.
 pub(super) fn cutover(operation: &Operation, config: &GlobalConfig, former: &Identity, data: &Identity) -> Result<Cutover, String> {
     let mut fates = BTreeMap::from([(operation.coordinator.clone(), Fate::Installed)]);
     for (name, progress) in operation.standbys() {
@@ -158,7 +158,8 @@ pub(super) fn cutover(operation: &Operation, config: &GlobalConfig, former: &Ide
         fates.insert(name.to_owned(), fate);
     }
     let linking = || operation.standbys().filter(|(name, _)| operation.links(name));
-    // A rollback is better than a single copy. A delayed standby would be behind at every attempt, and counts only if commits need it.
+    // Roll back rather than leave a single copy of the data. A delayed standby would be behind on every attempt, so a standby that is
+    // behind causes a rollback only in strict synchronous mode, where commits need it.
     let fault = linking().find(|(_, progress)| is_strict(config) || !matches!(progress, Progress::Behind(_)));
     if let Some((name, progress)) = fault.filter(|_| linking().all(|(_, progress)| *progress != Progress::Linked)) {
         return Err(format!("no standby was upgraded; {name}: {}", why_unfinished(progress)));
@@ -173,7 +174,7 @@ pub(super) fn cutover(operation: &Operation, config: &GlobalConfig, former: &Ide
     })
 }
 
-/// Whether a member other than the coordinator has the data as of the shutdown, and leads or can do so.
+/// Whether a member other than the coordinator has the data as of the shutdown, and is the leader or can become it.
 pub(super) fn has_successor(operation: &Operation, view: &ClusterView) -> bool {
     if view.leader_name().is_some_and(|leader| *leader != *operation.coordinator) {
         return true;
@@ -182,18 +183,18 @@ pub(super) fn has_successor(operation: &Operation, view: &ClusterView) -> bool {
     operation.standbys().any(|(name, progress)| progress.failure().is_none() && view.member(&name.into()).is_some_and(may_lead))
 }
 
-/// The restores that the record keeps once `latest` is committed.
+/// Returns the restores that the record keeps once `latest` is committed.
 pub(super) fn restores_with(latest: Restored, last: Option<&Cutover>) -> Vec<Restored> {
-    const MOST: usize = 50;
+    const MAX_RESTORES: usize = 50;
     let earlier = last.map_or(&[][..], |last| &last.restores);
-    [&earlier[earlier.len().saturating_sub(MOST - 1)..], &[latest]].concat()
+    [&earlier[earlier.len().saturating_sub(MAX_RESTORES - 1)..], &[latest]].concat()
 }
 
 pub(super) fn why_unfinished(progress: &Progress) -> &str {
     progress.failure().unwrap_or("its agent did not finish in time")
 }
 
-/// `stored` without the standbys that lack the new data. Each commit still needs as many of the others.
+/// Returns `stored` without the standbys that lack the new data. As far as possible, a commit needs as many acknowledgements as before.
 pub(super) fn sync_after(stored: &SyncRecord, coordinator: &str, cutover: &Cutover) -> SyncRecord {
     let installed = || cutover.fates.iter().filter(|(name, fate)| **fate == Fate::Installed && *name != coordinator);
     let standbys: Vec<_> =
@@ -202,7 +203,7 @@ pub(super) fn sync_after(stored: &SyncRecord, coordinator: &str, cutover: &Cutov
     SyncRecord { leader: Some(coordinator.into()), standbys, quorum }
 }
 
-/// The members with the new data keep their slots through an absence.
+/// Returns the slots to retain while their members are absent. Only members with the new data keep theirs.
 pub(super) fn retained_slots(view: &ClusterView, cutover: &Cutover) -> Vec<String> {
     let installed = cutover.fates.iter().filter(|(_, fate)| **fate == Fate::Installed);
     installed.map(|(name, _)| slot_name_from_member(name)).filter(|slot| view.status.retain_slots.contains(slot)).collect()

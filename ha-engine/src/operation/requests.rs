@@ -1,4 +1,4 @@
-//! What a client asks of any agent: to check, start, confirm or abort an operation.
+//! Handles a client's requests to check, start, confirm or abort an operation. Any agent accepts them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Operation, Phase};
 use crate::types::zoned_time::ZonedTime;
 
-/// The time limit of a probe of another agent.
-const PROBE: Duration = Duration::from_secs(5);
+/// The timeout for a probe of another agent.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit of another agent's checks, which include the rehearsal.
-const CHECKS: Duration = Duration::from_secs(6 * 60 * 60);
+/// The timeout for another agent's checks, which include the upgrade rehearsal.
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 impl Operator {
-    /// The operation in progress, as the engine last loaded it.
+    /// Returns the operation in progress, as the engine last loaded it.
     pub fn active(&self) -> Option<Operation> {
         self.engine.gate.borrow().record.active().cloned()
     }
 
-    /// The current or last operation. Also makes this node look for its next step.
+    /// Returns the current or last operation. Also wakes this node's task, so that it checks for its next step.
     ///
     /// # Errors
     ///
@@ -36,7 +36,7 @@ impl Operator {
         Ok(operation)
     }
 
-    /// What the running step or check is doing on this node, if that takes long.
+    /// Returns a description of the long-running step or check on this node, if there is one.
     pub async fn progress(&self) -> Option<String> {
         self.disk.progress().await
     }
@@ -51,9 +51,10 @@ impl Operator {
         let operation = self.admit(&self.normalized(request).await?, &loaded).await?;
         let mut all = operation.assessment.clone();
         if all.problems.is_empty() {
-            let asked = operation.members.keys().map(|name| self.call(name, &loaded, "assess", json!(operation.request), CHECKS));
-            for (name, answer) in operation.members.keys().zip(join_all(asked).await) {
-                let found = answer.and_then(|body| serde_json::from_slice(&body).map_err(|error| error.to_string()));
+            let requests =
+                operation.members.keys().map(|name| self.call(name, &loaded, "assess", json!(operation.request), CHECKS_TIMEOUT));
+            for (name, response) in operation.members.keys().zip(join_all(requests).await) {
+                let found = response.and_then(|body| serde_json::from_slice(&body).map_err(|error| error.to_string()));
                 all.add(name, found.unwrap_or_else(Assessment::refusal));
             }
         }
@@ -69,7 +70,7 @@ impl Operator {
     pub async fn assess(self: Arc<Self>, request: Request) -> Result<Assessment, Refusal> {
         let loaded = self.load().await?;
         let operation = self.plan(&self.normalized(request).await?, &loaded);
-        // A task of its own cleans up even if the client goes away.
+        // Run the checks in a separate task, so that they clean up even if the client disconnects.
         let checks = tokio::spawn(async move {
             self.assess_node(&operation, &loaded, Work { settings: &self.host.settings(), cancel: &self.stop.token() }).await
         });
@@ -94,11 +95,11 @@ impl Operator {
         found
     }
 
-    /// Records an operation for `request`, or returns the one that this request resumes.
+    /// Records an operation for `request`, or returns the existing operation that this request resumes.
     ///
     /// # Errors
     ///
-    /// The request is invalid, the cluster is not fit for it, or another operation is in progress.
+    /// The request is invalid, the cluster's state does not allow it, or another operation is in progress.
     pub async fn start(&self, request: Request) -> Result<Operation, Refusal> {
         let request = self.normalized(request).await?;
         let loaded = self.load().await?;
@@ -109,7 +110,7 @@ impl Operator {
         if !operation.assessment.problems.is_empty() {
             return Err(Refusal::Invalid(operation.assessment.problems.join("; and ")));
         }
-        // A backup may write to the record at any time.
+        // The backup task may write to the record at any time, so compare only the operation.
         let begin = |current: &mut Loaded| {
             if current.record.operation == loaded.record.operation {
                 current.record.begin(operation.clone());
@@ -121,13 +122,13 @@ impl Operator {
         if written.record.operation.is_none_or(|stored| stored.id != operation.id || stored.request != operation.request) {
             return Err(Refusal::Conflict("the operation record was changed concurrently; try again".to_owned()));
         }
-        // A member that misses this finds the record in its next cycle.
+        // The probe wakes the members. A member that misses it finds the record in its next cycle.
         self.probe_all(&operation, &loaded).await;
         Ok(operation)
     }
 
     async fn admit(&self, request: &Request, loaded: &Loaded) -> Result<Operation, Refusal> {
-        // The way back is needed most when the new version does not start.
+        // Allow `--go-back` while an upgrade is still starting: it is needed most when the new version does not start.
         let blocks = |active: &&Operation| !(request.goes_back() && active.request.is_upgrade() && active.phase >= Phase::Starting);
         if let Some(active) = loaded.record.active().filter(blocks) {
             return Err(Refusal::Conflict(format!("the {} is already in progress; resume it, or abort it", active.request)));
@@ -137,14 +138,14 @@ impl Operator {
         Ok(operation)
     }
 
-    /// Lets the ready operation `id` cut over, or acknowledges its end.
+    /// Allows the operation `id` to cut over if it is ready, or acknowledges its result if it has ended.
     ///
     /// # Errors
     ///
-    /// It is not the current operation, or is still being prepared.
+    /// `id` is not the current operation, or the operation is still being prepared.
     pub async fn confirm(&self, id: u64) -> Result<Operation, Refusal> {
         let operation = self
-            .steer(id, |operation| match operation.phase {
+            .update_current(id, |operation| match operation.phase {
                 Phase::Ready => operation.phase = Phase::Confirmed,
                 phase => operation.acknowledged = phase.has_ended(),
             })
@@ -159,9 +160,9 @@ impl Operator {
     ///
     /// # Errors
     ///
-    /// It is not the current operation, or has been committed.
+    /// `id` is not the current operation, or the operation has been committed.
     pub async fn abort(&self, id: u64) -> Result<Operation, Refusal> {
-        let operation = self.steer(id, |operation| operation.roll_back("it was aborted")).await?;
+        let operation = self.update_current(id, |operation| operation.roll_back("it was aborted")).await?;
         let remedy = operation.request.kept().map(|name| format!("; `--go-back` returns to {name}")).unwrap_or_default();
         match operation.phase {
             Phase::RolledBack => Ok(operation),
@@ -169,7 +170,7 @@ impl Operator {
         }
     }
 
-    async fn steer(&self, id: u64, change: impl Fn(&mut Operation) + Sync) -> Result<Operation, Refusal> {
+    async fn update_current(&self, id: u64, change: impl Fn(&mut Operation) + Sync) -> Result<Operation, Refusal> {
         let stop = self.stop.token();
         let loaded = self.deadline().bound("the store", self.update(id, &stop, change)).await.map_err(anyhow::Error::from)??;
         self.wake.notify_one();
@@ -184,13 +185,13 @@ impl Operator {
         plan::plan(request, &loaded.view, &config, &loaded.record, now)
     }
 
-    /// Why members of `operation` cannot take part.
+    /// Probes every member of `operation`, and returns an error message for each one that cannot take part.
     pub(super) async fn probe_all(&self, operation: &Operation, loaded: &Loaded) -> Vec<String> {
         join_all(operation.members.keys().map(|name| self.probe(name, loaded))).await.into_iter().filter_map(Result::err).collect()
     }
 
     pub(super) async fn probe(&self, name: &str, loaded: &Loaded) -> Result<(), String> {
-        self.call(name, loaded, "status", json!({}), PROBE).await.map(drop)
+        self.call(name, loaded, "status", json!({}), PROBE_TIMEOUT).await.map(drop)
     }
 
     /// Sends a request to the agent of the member `name`.
@@ -214,7 +215,7 @@ impl Operator {
         };
         let Some(zoned) = zoned else { return request.normalized().map_err(Refusal::Invalid) };
         let log_timezone = self.engine.postgres.diagnose(&[], self.deadline()).await.log_timezone;
-        // It reads the files of the time zones.
+        // `resolve` reads the time zone files, so it blocks.
         let resolved = tokio::task::spawn_blocking(move || zoned.resolve(log_timezone.as_deref())).await.map_err(anyhow::Error::from)?;
         resolved.and_then(|time| Request::restore(RecoveryTarget::Time(time.to_string())).normalized()).map_err(Refusal::Invalid)
     }

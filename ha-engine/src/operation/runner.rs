@@ -19,18 +19,18 @@ use crate::types::credentials::without_credentials;
 use crate::types::operation::{Cutover, Operation, Phase};
 use crate::types::server::StopHook;
 
-/// The intervals between two reads of the record: while clients wait, during the rest of an operation, and with only local work left.
+/// The poll intervals for the record: while clients wait, during the rest of an operation, and when only local work is left.
 pub(super) const URGENT: Duration = Duration::from_millis(30);
-const ACTIVE: Duration = Duration::from_millis(250);
-const SLOW: Duration = Duration::from_secs(2);
+const ACTIVE_POLL: Duration = Duration::from_millis(250);
+const SLOW_POLL: Duration = Duration::from_secs(2);
 
-/// The interval of a standby that waits for `pg_upgrade`, whose host may also run the store.
-const CONVERTING: Duration = Duration::from_millis(100);
+/// The poll interval of a standby while `pg_upgrade` runs. It is longer because the primary's host may also run the store.
+const CONVERTING_POLL: Duration = Duration::from_millis(100);
 
-/// After this long without a step, a node reads the record less often.
-const BACKOFF: Duration = Duration::from_secs(60);
+/// The time without a step after which a node polls the record less often.
+const BACKOFF_AFTER: Duration = Duration::from_secs(60);
 
-/// What this process remembers about one operation.
+/// The in-memory state of this process for one operation.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) id: u64,
@@ -38,16 +38,16 @@ pub(super) struct Session {
     failure: Option<String>,
     /// The end of the timeline that a restore leaves.
     pub(super) final_record: Option<Lsn>,
-    /// What this standby presents for the new files.
+    /// The token with which this standby requests the new files.
     pub(super) token: String,
     pub(super) held_since: Option<Instant>,
     last_step: Option<Instant>,
     failing_since: Option<Instant>,
-    /// The last classification of the data directory, with its cutover and its time.
+    /// The last classification of the data directory, with the ID of the cutover and the time at which it was made.
     data: Option<(Data, Option<u64>, Instant)>,
 }
 
-/// The routers' hold, whose lease is renewed while a step runs.
+/// The routers' hold on the clients. Its lease is renewed while a step runs.
 #[derive(Debug, Default)]
 pub(super) struct Hold(Mutex<Option<Drained>>);
 
@@ -62,7 +62,7 @@ impl Hold {
 }
 
 impl Operator {
-    /// Takes part in operations and takes backups, until [`Operator::stop`]. Without either, it sends no request.
+    /// Takes part in operations and takes backups, until [`Operator::stop`]. Sends no requests while there is neither to do.
     pub async fn run(&self) {
         if let Some(node) = &self.node {
             self.create_from_backup(node).await;
@@ -72,25 +72,25 @@ impl Operator {
 
     async fn run_operations(&self) {
         let (mut session, mut gate, stop) = (Session::default(), self.engine.gate.subscribe(), self.stop.token());
-        log(self.disk.end_rehearsal().await);
-        let mut pause = (self.disk.ledger() != Default::default()).then_some(Duration::ZERO);
+        log_error(self.disk.end_rehearsal().await);
+        let mut delay = (self.disk.ledger() != Default::default()).then_some(Duration::ZERO);
         let mut seen = Default::default();
         loop {
-            let news = async { gate.wait_for(|gate| concern(gate) != seen).await.is_ok() };
+            let changed = async { gate.wait_for(|gate| step_inputs(gate) != seen).await.is_ok() };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                true = news => {}
+                true = changed => {}
                 () = self.wake.notified() => {}
-                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
-            seen = concern(&gate.borrow());
-            pause = log(self.round(&mut session).await).unwrap_or(Some(SLOW));
+            seen = step_inputs(&gate.borrow());
+            delay = log_error(self.round(&mut session).await).unwrap_or(Some(SLOW_POLL));
         }
-        log(self.leave(&session).await);
+        log_error(self.shut_down(&session).await);
     }
 
-    /// Observes, decides and carries out at most one step. Returns the time until the next round, unless the node is idle.
+    /// Reads the record and runs at most one step. Returns the delay until the next round, or `None` if the node is idle.
     async fn round(&self, session: &mut Session) -> Result<Option<Duration>> {
         let (stop, ledger) = (self.stop.token(), self.disk.ledger());
         let loaded = tokio::select! {
@@ -135,22 +135,22 @@ impl Operator {
             self.publish_ledger();
             session.last_step = Some(Instant::now());
             session.failing_since = outcome.is_err().then(|| session.failing_since.unwrap_or_else(Instant::now));
-            log(self.yield_if_stuck(session).await);
+            log_error(self.yield_if_stuck(session).await);
             return outcome.map(|()| Some(Duration::ZERO));
         }
-        let is_quiet = session.last_step.get_or_insert_with(Instant::now).elapsed() > BACKOFF;
+        let is_quiet = session.last_step.get_or_insert_with(Instant::now).elapsed() > BACKOFF_AFTER;
         let is_unreported = |operation: &Operation| operation.members().any(|member| member == (self.me(), false));
         let awaits_clone = ledger.superseded.is_some() || record.operation.as_ref().is_some_and(is_unreported);
         Ok(match phase {
-            Phase::Converting if !is_quiet => Some(CONVERTING),
-            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE } else { URGENT }),
-            _ if !phase.has_ended() => Some(if is_quiet { SLOW } else { ACTIVE }),
-            _ if awaits_clone && !is_quiet => Some(ACTIVE),
-            _ => (data.is_some() || awaits_clone).then_some(SLOW),
+            Phase::Converting if !is_quiet => Some(CONVERTING_POLL),
+            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE_POLL } else { URGENT }),
+            _ if !phase.has_ended() => Some(if is_quiet { SLOW_POLL } else { ACTIVE_POLL }),
+            _ if awaits_clone && !is_quiet => Some(ACTIVE_POLL),
+            _ => (data.is_some() || awaits_clone).then_some(SLOW_POLL),
         })
     }
 
-    /// A node that can neither undo nor complete its renames, as on a failed disk, releases the lock after one `ttl`.
+    /// Gives up the lock if this node has been unable to undo or complete its renames for one `ttl`, for example on a failed disk.
     async fn yield_if_stuck(&self, session: &Session) -> Result<()> {
         let is_stuck = self.disk.ledger().bars_start() && session.failing_since.is_some_and(|since| since.elapsed() > self.config().ttl);
         self.tell_engine(|gate| gate.is_stuck = is_stuck);
@@ -164,18 +164,18 @@ impl Operator {
     async fn data(&self, session: &mut Session, loaded: &Loaded) -> Result<Data> {
         let cutover = loaded.record.cutover_after(self.disk.ledger().applied);
         let id = cutover.map(|cutover| cutover.id);
-        if let Some((data, ..)) = session.data.filter(|(_, of, at)| *of == id && at.elapsed() < SLOW) {
+        if let Some((data, ..)) = session.data.filter(|(_, cutover_id, at)| *cutover_id == id && at.elapsed() < SLOW_POLL) {
             return Ok(data);
         }
         let data = self.disk.classify(cutover, Work { settings: &self.host.settings(), cancel: &Cancel::never() }).await?;
         Ok(session.data.insert((data, id, Instant::now())).0)
     }
 
-    /// Runs `step` to its end, and cancels it when the agent stops or the operation no longer needs it.
+    /// Runs `step` to completion, and cancels it when the agent stops or the operation no longer needs it.
     async fn supervise(&self, step: &Step, session: &mut Session, loaded: &Loaded) -> Result<()> {
-        let what = format!("cluster operation: {step}");
-        tracing::info!("{what}");
-        self.engine.note(Record::new(Rule::Effect, what).fact("code", "operation"));
+        let message = format!("cluster operation: {step}");
+        tracing::info!("{message}");
+        self.engine.note(Record::new(Rule::Effect, message).fact("code", "operation"));
         let (id, source, settings, stop) = (session.id, CancelSource::new(), self.host.settings(), self.stop.token());
         let cancel = source.token();
         let outcome = {
@@ -187,7 +187,7 @@ impl Operator {
                 () = stop.cancelled() => None,
             };
             source.cancel();
-            // Its file operations must not overlap those of the next step.
+            // Wait for a cancelled step too: its file operations must not overlap those of the next step.
             if let Some(outcome) = ended { outcome } else { running.await }
         };
         session.data = None;
@@ -208,7 +208,7 @@ impl Operator {
         loop {
             // The lease must outlast a read of the store.
             self.hold.renew(self.config().drain().hold_timeout + self.deadline().remaining());
-            sleep(ACTIVE).await;
+            sleep(ACTIVE_POLL).await;
             if let Some(end) = end
                 && let Ok(loaded) = self.load().await
                 && loaded.record.operation.is_none_or(|operation| operation.id != id || operation.phase >= end)
@@ -218,8 +218,8 @@ impl Operator {
         }
     }
 
-    /// Leaves no program running. A coordinator in mid-cutover rolls back, so that the others can fail over at once.
-    async fn leave(&self, session: &Session) -> Result<()> {
+    /// Stops all of the operation's programs. A coordinator in mid-cutover also rolls back, so that the others can fail over at once.
+    async fn shut_down(&self, session: &Session) -> Result<()> {
         self.disk.end_rehearsal().await?;
         self.disk.sweep().await?;
         if session.attempted.contains(&Attempt::Begin) && self.disk.ledger().stage.is_some() {
@@ -234,11 +234,11 @@ impl Operator {
     }
 }
 
-/// What may give this node a new step. Backups do not.
-fn concern(gate: &Gate) -> (Option<Operation>, Option<Cutover>, bool) {
+/// Returns the parts of the gate whose change may give this node a new step. The backups are not among them.
+fn step_inputs(gate: &Gate) -> (Option<Operation>, Option<Cutover>, bool) {
     (gate.record.operation.clone(), gate.record.cutover.clone(), gate.reinitialize)
 }
 
-fn log<T>(outcome: Result<T>) -> Option<T> {
+fn log_error<T>(outcome: Result<T>) -> Option<T> {
     outcome.inspect_err(|error| tracing::warn!("cluster operation: {error:#}")).ok()
 }

@@ -1,4 +1,4 @@
-//! Runs operations on the machines of Quorate's simulation. This is no part of the API.
+//! Runs operations on the machines of Quorate's simulation. This module is not part of the public API.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -24,11 +24,11 @@ use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Digest, Identity, Restored};
 use crate::types::page_format::PageFormat;
 
-/// What the standbys fetch.
+/// The content of the bundle that the standbys fetch.
 const BUNDLE: &[u8] = b"catalogs";
 
 /// How long a standby waits for the shutdown checkpoint.
-const REPLAY: Duration = Duration::from_secs(3);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub struct ControlFile {
@@ -42,11 +42,11 @@ pub struct ControlFile {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Change {
-    /// Builds the next version's data beside the present ones.
+    /// Builds the next version's data next to the current data.
     StageUpgrade,
-    /// Restores the present state beside the data, on a new timeline.
+    /// Restores a copy of the current data next to it, on a new timeline.
     StageRestore,
-    /// Exchanges the present and the staged data.
+    /// Exchanges the current and the staged data.
     Install,
     /// Reverses that exchange, if it has happened.
     Reverse,
@@ -62,7 +62,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     fn read_marker(&self) -> Option<String>;
     fn write_marker(&self, text: String);
     fn control_file(&self) -> Option<ControlFile>;
-    /// Makes the port of a stopped server take its role from the data directory.
+    /// Clears the stopped server's cached state, so that the `Postgres` port derives its role from the data directory again.
     fn forget_data(&self);
     async fn apply(&self, change: Change) -> Result<(), String>;
     /// Runs the backup command. Dropping the future kills it.
@@ -71,7 +71,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     }
 }
 
-/// The real operator, on a simulated machine.
+/// Creates a real operator that works on a simulated machine.
 pub fn operator(engine: EngineHandle, machine: Arc<dyn Machine>, host: Arc<dyn Host>) -> Operator {
     Operator::on(Arc::new(SimulatedDisk { machine, activity: Mutex::default() }), engine, host)
 }
@@ -110,7 +110,7 @@ impl SimulatedDisk {
     }
 }
 
-/// The model's command prints nothing, ends with its agent, and needs no archiving.
+/// The simulated backup command prints nothing, exits with its agent, and needs no archiving.
 #[async_trait]
 impl Tool for SimulatedDisk {
     async fn back_up(&self, _: &CommandLine, _: bool) -> Result<()> {
@@ -197,7 +197,7 @@ impl Disk for SimulatedDisk {
     }
 
     async fn await_replay(&self, shutdown: &Identity, _: &Cancel) {
-        let limit = Deadline::after(REPLAY);
+        let limit = Deadline::after(REPLAY_TIMEOUT);
         while !limit.has_passed() && self.machine.control_file().is_some_and(|own| own.checkpoint != shutdown.checkpoint) {
             tokio::time::sleep(URGENT).await;
         }
@@ -265,7 +265,7 @@ impl Disk for SimulatedDisk {
         *self.activity() = None;
     }
 
-    // The model has no programs, hooks, table files or logical replication.
+    // The simulation has no programs, hooks, table files or logical replication.
 
     async fn page_format(&self, _: Work<'_>) -> Result<PageFormat> {
         Ok(PageFormat::default())

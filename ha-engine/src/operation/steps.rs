@@ -1,4 +1,4 @@
-//! The steps that follow a commit or a rollback. Each is repeated until it succeeds.
+//! The steps that follow a commit or a rollback. Each step is retried until it succeeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,10 +26,10 @@ use crate::types::server::StopHook;
 use crate::types::sync_sample::SyncWord;
 
 /// How long a step waits for the standbys to stream again, or for the engine to complete a start.
-const REJOIN: Duration = Duration::from_secs(15);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How often it runs a cycle meanwhile.
-const HURRY: Duration = Duration::from_millis(100);
+/// The interval at which a waiting step triggers HA cycles.
+const CYCLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Operator {
     pub(super) async fn carry_out(&self, step: &Step, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
@@ -72,9 +72,9 @@ impl Operator {
             Step::RemoveSuperseded => self.disk.remove_superseded().await,
             Step::SetAside => self.disk.set_aside(loaded.cutover()?.id).await,
             Step::Open => {
-                // That cycle has created the members' slots.
+                // A completed cycle has created the members' slots.
                 let has_cycled = |snapshot: &Snapshot| snapshot.task.is_none() && snapshot.last_wal_lsn.is_some();
-                self.hurry(work.cancel, has_cycled).await?;
+                self.run_cycles_until(work.cancel, has_cycled).await?;
                 let note = if loaded.operation()?.request.goes_back() { self.disk.disable_subscriptions().await } else { None };
                 self.advance(loaded.operation()?, Phase::Finishing, work, |operation| note.iter().for_each(|note| operation.note(note)))
                     .await
@@ -95,12 +95,12 @@ impl Operator {
         }
     }
 
-    /// Has the routers hold or move this server's clients.
+    /// Makes the routers hold or redirect this server's clients.
     pub(super) async fn drain(&self) {
         self.hold.set(self.engine.routers.drain_flushed(&*self.engine.postgres, &self.config()).await);
     }
 
-    /// The engine must be [suspended](Self::suspend). Returns notes for the operator.
+    /// Stops PostgreSQL, and returns notes for the operator. The engine must be [suspended](Self::suspend).
     pub(super) async fn stop_postgres(&self, hook: StopHook, cancel: &Cancel) -> Result<Vec<String>> {
         ensure!(!cancel.is_cancelled(), "cancelled");
         let executor = self.engine.executor.borrow().clone().context("the HA loop is not suspended")?;
@@ -113,7 +113,7 @@ impl Operator {
                         self.engine.note(Record::new(Rule::Effect, note.clone()));
                         notes.push(note);
                     }
-                    // The loop decides about the lease, from the state in the gate.
+                    // The HA loop decides what happens to the lease, based on the state in the gate.
                     step_down::Progress::Request(_) => {}
                     step_down::Progress::Ended(outcome) => break outcome.state,
                 }
@@ -137,7 +137,7 @@ impl Operator {
         self.undo_files(loaded, work).await
     }
 
-    /// Puts the old data back. If something has written to them, they stay stopped, and a standby takes over with its own copy.
+    /// Restores the old data. If another program has written to it, this node stays stopped, and a standby takes over with its own copy.
     pub(super) async fn undo_files(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
         self.disk.sweep().await?;
         if let Some(changes) = self.disk.changed_tables().await? {
@@ -156,7 +156,7 @@ impl Operator {
         self.disk.undo(loaded.view.initialize.as_deref(), work).await
     }
 
-    /// Rewrites the keys that describe the former data. The dynamic configuration stays.
+    /// Rewrites the keys that describe the former data. The dynamic configuration is left unchanged.
     async fn reset_store(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
         let (operation, cutover) = (loaded.operation()?, loaded.cutover()?);
         let mut note = None;
@@ -186,8 +186,8 @@ impl Operator {
         self.advance(operation, Phase::Starting, work, |operation| note.iter().for_each(|note| operation.note(note))).await
     }
 
-    /// The positions of the permanent logical slots in the new data. Position 0 marks a lost slot, which the agents do not create again.
-    /// After a return to earlier data, all consumers are ahead of their slots.
+    /// Returns the positions of the permanent logical slots in the new data. Position 0 marks a lost slot, which is not recreated.
+    /// After a return to earlier data, all slots are lost, because their consumers are ahead of them.
     async fn logical_slots_after(&self, loaded: &Loaded) -> Result<Option<BTreeMap<String, Lsn>>> {
         let names: Vec<String> = published_logical_slots(&loaded.view, &self.config()).cloned().collect();
         let kept = if loaded.operation()?.request.is_upgrade() { self.disk.present_slots(names.clone()).await } else { Vec::new() };
@@ -207,28 +207,29 @@ impl Operator {
                 let server = snapshot.server.as_ref().filter(|server| server.state == ServerState::Running && snapshot.task.is_none());
                 server.is_some_and(|server| !matches!(&server.monitor, Monitor::Standby(standby) if !standby.is_streaming()))
             };
-            self.hurry(work.cancel, has_joined).await?;
+            self.run_cycles_until(work.cancel, has_joined).await?;
         }
         Ok(())
     }
 
-    /// Runs cycles until the engine's state `is_ready`, at most for [`REJOIN`].
-    async fn hurry(&self, cancel: &Cancel, is_ready: impl Fn(&Snapshot) -> bool + Sync) -> Result<()> {
-        let (deadline, mut snapshots) = (Deadline::after(REJOIN), self.engine.subscribe());
+    /// Triggers HA cycles until `is_ready` accepts the engine's snapshot, for at most [`REJOIN_TIMEOUT`].
+    async fn run_cycles_until(&self, cancel: &Cancel, is_ready: impl Fn(&Snapshot) -> bool + Sync) -> Result<()> {
+        let (deadline, mut snapshots) = (Deadline::after(REJOIN_TIMEOUT), self.engine.subscribe());
         while !is_ready(&self.engine.snapshot()) && !deadline.has_passed() {
             let ready = async { snapshots.wait_for(|snapshot| is_ready(snapshot)).await.is_ok() };
-            if until_cancelled(cancel, tokio::time::timeout(HURRY, ready)).await?.is_err() && self.engine.snapshot().task.is_none() {
+            if until_cancelled(cancel, tokio::time::timeout(CYCLE_INTERVAL, ready)).await?.is_err() && self.engine.snapshot().task.is_none()
+            {
                 self.engine.wake();
             }
         }
         Ok(())
     }
 
-    /// The clients' first commits should be as safe as their last ones.
+    /// Waits for a synchronous standby, so that commits after the cutover are as durable as those before it.
     async fn await_synchronous_standby(&self, loaded: &Loaded, cancel: &Cancel) -> Result<()> {
         let is_linked = |name: &str| loaded.operation().is_ok_and(|operation| operation.members.get(name) == Some(&Progress::Linked));
         let is_expected = loaded.view.members.iter().any(|member| is_linked(member.name.as_str()) && !member.record.tags.nosync());
-        let deadline = Deadline::after(REJOIN);
+        let deadline = Deadline::after(REJOIN_TIMEOUT);
         while is_expected && self.config().synchronous_mode != SyncMode::Off && !deadline.has_passed() {
             let senders = self.engine.postgres.synchronous_replication(deadline).await.map(|sample| sample.walsenders).unwrap_or_default();
             if senders.iter().any(|sender| sender.sync >= SyncWord::Quorum) {
@@ -237,7 +238,7 @@ impl Operator {
             if !senders.is_empty() {
                 self.engine.wake();
             }
-            until_cancelled(cancel, sleep(HURRY / 2)).await?;
+            until_cancelled(cancel, sleep(CYCLE_INTERVAL / 2)).await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::types::operation::{Cutover, Fate, Identity, Operation, Phase, Progres
 
 const ID: u64 = 100;
 
-/// The members a, b and c. `c` adds to the last one's key.
+/// Returns a view with the members a, b and c. The fields of the argument `c` are added to c's member key.
 fn view(leader: Option<&str>, c: &Value) -> ClusterView {
     let mut keys = Vec::from_iter(leader.map(|name| ("leader".to_owned(), name.to_owned())));
     for name in ["a", "b", "c"] {
@@ -40,7 +40,7 @@ fn upgrade(keep: Option<&str>, phase: Phase, [b, c]: [Progress; 2]) -> Operation
     Operation { phase, members: [("a".into(), Progress::Prepared), ("b".into(), b), ("c".into(), c)].into(), ..planned }
 }
 
-/// The next step of a freshly started agent, in an upgrade in which b has linked and c was behind.
+/// Returns the next step of a freshly started agent, in an upgrade in which b has linked and c was behind.
 fn step(me: &str, phase: Phase, leader: Option<&str>, ledger: &Ledger, data: Option<Data>) -> Option<Step> {
     let (operation, mut record) = (upgrade(None, phase, [Progress::Linked, Progress::Behind(String::new())]), Record::default());
     let cutover = plan::cutover(&operation, &config(&json!({})), &Identity::default(), &Identity::default()).unwrap();
@@ -62,7 +62,7 @@ fn step(me: &str, phase: Phase, leader: Option<&str>, ledger: &Ledger, data: Opt
 }
 
 #[test]
-fn the_plan_refuses_only_an_unfit_cluster() {
+fn plan_reports_problems_that_block_upgrade() {
     for (keep, document, c, refusal) in [
         (None, json!({}), json!({}), None),
         (None, json!({"pause": true}), json!({}), Some("maintenance mode")),
@@ -82,7 +82,7 @@ fn the_plan_refuses_only_an_unfit_cluster() {
 }
 
 #[test]
-fn a_commit_needs_the_kept_standby_and_a_second_copy() {
+fn commit_requires_kept_standby_and_second_copy() {
     use Fate::{Discarded, Installed, Kept};
     let [behind, failed, stopped] = [Progress::Behind, Progress::Failed, Progress::Stopped].map(|progress| progress(String::new()));
     for (keep, document, standbys, fates) in [
@@ -100,14 +100,14 @@ fn a_commit_needs_the_kept_standby_and_a_second_copy() {
 }
 
 #[test]
-fn a_standby_without_the_new_data_leaves_the_sync_key() {
+fn standby_without_new_data_is_removed_from_sync_key() {
     let cutover = Cutover { fates: [("b".into(), Fate::Installed), ("c".into(), Fate::Kept)].into(), ..Cutover::default() };
     let stored = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into(), "c".into()], quorum: 1 };
     assert_eq!(plan::sync_after(&stored, "a", &cutover), SyncRecord { standbys: vec!["b".into()], quorum: 0, ..stored });
 }
 
 #[test]
-fn a_lost_coordinator_rolls_back_only_before_the_commit() {
+fn coordinator_loss_rolls_back_only_before_commit() {
     for (me, phase, leader, rolls_back) in [
         ("b", Phase::Ready, None, false),
         ("b", Phase::Ready, Some("c"), true),
@@ -122,11 +122,12 @@ fn a_lost_coordinator_rolls_back_only_before_the_commit() {
     assert_eq!(step("a", Phase::Confirmed, Some("a"), &Ledger::default(), None), Some(Step::Attempt(Attempt::Begin)));
 }
 
+/// A node with the former data keeps it until a primary runs on the new data.
 #[test]
-fn only_installed_data_start_and_former_data_stay_until_a_primary_runs() {
+fn cutover_starts_only_installed_data() {
     let (fresh, parked) = (Ledger::default(), Ledger { parked: true, ..Ledger::default() });
     let staged = Ledger { stage: Some(Stage { id: ID, ..Stage::default() }), ..Ledger::default() };
-    for (me, phase, leader, ledger, data, wanted) in [
+    for (me, phase, leader, ledger, data, expected) in [
         ("b", Phase::RolledBack, Some("a"), &staged, None, Some(Step::Undo)),
         ("b", Phase::Committed, None, &staged, Some(Data::Current), Some(Step::ResetStore)),
         ("b", Phase::Starting, None, &staged, Some(Data::Current), Some(Step::Adopt)),
@@ -139,12 +140,12 @@ fn only_installed_data_start_and_former_data_stay_until_a_primary_runs() {
         ("absent", Phase::Done, Some("a"), &parked, Some(Data::Former), None),
         ("new", Phase::Done, Some("a"), &fresh, Some(Data::Empty), Some(Step::Adopt)),
     ] {
-        assert_eq!(step(me, phase, leader, ledger, data), wanted, "{me} {phase:?} {leader:?} {data:?}");
+        assert_eq!(step(me, phase, leader, ledger, data), expected, "{me} {phase:?} {leader:?} {data:?}");
     }
 }
 
 #[test]
-fn a_record_in_the_released_format_is_read_whole() {
+fn record_in_the_released_format_round_trips() {
     let data = json!({"system_id": "7", "major": 15, "timeline": 3, "checkpoint": 4096});
     let stored = json!({
         "format": 1,
@@ -173,7 +174,7 @@ fn a_record_in_the_released_format_is_read_whole() {
 
 /// Release `92eb7f6d` added the backups, the rehearsal, and fields of operations and restores.
 #[test]
-fn backups_and_rehearsal_in_the_released_format_are_read_whole() {
+fn backups_and_rehearsal_in_the_released_format_round_trip() {
     let data = json!({"system_id": "7", "major": 15, "timeline": 3, "checkpoint": 4096});
     let operation = |id: u64, request: Value| {
         json!({
@@ -209,7 +210,7 @@ fn backups_and_rehearsal_in_the_released_format_are_read_whole() {
 }
 
 #[test]
-fn only_a_rollback_after_the_upgrade_hook_needs_a_backup() {
+fn rollback_requires_backup_only_after_upgrade_hook() {
     for (phase, is_owed) in [(Phase::Preparing, false), (Phase::Converting, false), (Phase::Installing, true), (Phase::Done, false)] {
         let mut record = Record::default();
         record.backups.last_success = serde_json::from_value(json!({"id": 1, "member": "a", "reason": "first", "started_ms": 0})).unwrap();
@@ -221,14 +222,14 @@ fn only_a_rollback_after_the_upgrade_hook_needs_a_backup() {
 
 /// Released agents fail on an unknown request, and ignore an unknown field.
 #[test]
-fn rehearsals_leave_the_released_fields_unchanged() {
+fn rehearsal_leaves_released_fields_unchanged() {
     let view = view(Some("a"), &json!({"state": "stopped"}));
     let mut upgraded = upgrade(None, Phase::Done, [Progress::Finished, Progress::Finished]);
     upgraded.members.insert("a".to_owned(), Progress::Finished);
     let mut record = Record::default();
     record.begin(upgraded.clone());
     let rehearsal = plan::plan(&Request::rehearse(), &view, &config(&json!({})), &record, ID);
-    assert_eq!(rehearsal.assessment.problems, [""; 0], "a stopped standby is no obstacle");
+    assert_eq!(rehearsal.assessment.problems, [""; 0], "a stopped standby must not block a rehearsal");
     for _ in 0..2 {
         record.begin(rehearsal.clone());
         assert_eq!(json!(record)["operation"], json!(upgraded));
@@ -240,7 +241,7 @@ fn rehearsals_leave_the_released_fields_unchanged() {
 }
 
 #[test]
-fn a_finished_restore_is_resumed_only_while_its_members_return() {
+fn finished_restore_resumes_only_until_members_finish() {
     let restore = Request::restore(RecoveryTarget::Name("clean".to_owned()));
     for (request, phase, c, resumes) in [
         (&restore, Phase::Finishing, Progress::Finished, true),
@@ -251,13 +252,14 @@ fn a_finished_restore_is_resumed_only_while_its_members_return() {
     ] {
         let mut last = Operation { request: request.clone(), ..upgrade(None, phase, [Progress::Finished, c]) };
         last.members.insert("a".to_owned(), Progress::Finished);
-        // A later restart of a member has nothing to do with the restore.
+        // Member c is restarting, which is unrelated to the restore and must not affect the result.
         assert_eq!(plan::resumes(request, &last, &view(Some("a"), &json!({"state": "starting"}))), resumes, "{last:?}");
     }
 }
 
+/// A primary whose table files have changed stays stopped only if it has such a successor, or if another member already leads.
 #[test]
-fn a_primary_with_changed_files_yields_only_to_a_standby_that_can_take_over() {
+fn successor_must_be_caught_up_and_promotable() {
     let behind = || Progress::Behind(String::new());
     for (leader, c, member, has_successor) in [
         ("a", Progress::Linked, json!({}), true),
@@ -271,7 +273,7 @@ fn a_primary_with_changed_files_yields_only_to_a_standby_that_can_take_over() {
 }
 
 #[test]
-fn superseded_data_stay_until_the_clone_runs() {
+fn superseded_data_is_kept_until_clone_runs() {
     let ledger = Ledger { applied: ID, superseded: Some("former".into()), ..Ledger::default() };
     assert_eq!(step("c", Phase::Finishing, Some("a"), &ledger, None), None);
 }

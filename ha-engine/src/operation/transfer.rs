@@ -1,7 +1,7 @@
-//! Passes the new version's files from the primary to the standbys.
+//! Transfers the new version's files from the primary to the standbys.
 //!
-//! Both sides are authenticated through the store, whatever the REST API requires: the record has the hash of each standby's token, and
-//! that of the files.
+//! Both sides are authenticated through the store, regardless of the REST API's own authentication: the record holds the hash of each
+//! standby's token, and the hash of the files.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::cancel::Cancel;
 use crate::types::operation::{Digest, Phase, Progress};
 
-/// The most bytes in one response.
-const PIECE: u64 = 8 << 20;
+/// The maximum number of bytes in one response.
+const CHUNK_SIZE: u64 = 8 << 20;
 
-/// The time limit of one request, and how often it is tried.
-const REQUEST: Duration = Duration::from_secs(20);
-const ATTEMPTS: u32 = 3;
+/// The timeout of one request, and the maximum number of attempts.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_ATTEMPTS: u32 = 3;
 
 pub(super) fn new_token() -> Result<String> {
     let mut random = [0; 32];
@@ -31,7 +31,7 @@ pub(super) fn hash(token: &str) -> Result<String> {
 }
 
 impl Operator {
-    /// The next piece of the files from `offset`, for the standby that has `token`.
+    /// Returns the chunk of the files that starts at `offset`, for the standby that holds `token`.
     ///
     /// # Errors
     ///
@@ -42,24 +42,25 @@ impl Operator {
         if !serving.is_some_and(|operation| operation.standbys().any(|(_, progress)| *progress == holder)) {
             return Err(Refusal::Denied);
         }
-        Ok(self.disk.read_bundle(offset, PIECE).await?)
+        Ok(self.disk.read_bundle(offset, CHUNK_SIZE).await?)
     }
 
     pub(super) async fn fetch(&self, loaded: &Loaded, token: &str, bundle: &Digest, cancel: &Cancel) -> Result<()> {
         let mut offset = 0;
         let mut failures = 0;
         while offset < bundle.bytes {
-            let request = self.call(&loaded.operation()?.coordinator, loaded, "files", json!({"token": token, "offset": offset}), REQUEST);
+            let request =
+                self.call(&loaded.operation()?.coordinator, loaded, "files", json!({"token": token, "offset": offset}), REQUEST_TIMEOUT);
             match until_cancelled(cancel, request).await? {
-                Ok(piece) => {
-                    ensure!(!piece.is_empty(), "the primary's files end early");
-                    self.disk.write_bundle(offset, &piece).await?;
-                    (offset, failures) = (offset + piece.len() as u64, 0);
+                Ok(chunk) => {
+                    ensure!(!chunk.is_empty(), "the primary's files end early");
+                    self.disk.write_bundle(offset, &chunk).await?;
+                    (offset, failures) = (offset + chunk.len() as u64, 0);
                     self.disk.say(format!("fetching the new files: {} of {} MiB", offset >> 20, bundle.bytes >> 20));
                 }
                 Err(error) => {
                     failures += 1;
-                    ensure!(failures < ATTEMPTS, "cannot fetch the new files: {error}");
+                    ensure!(failures < MAX_ATTEMPTS, "cannot fetch the new files: {error}");
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! Decides when the cluster needs a backup. Pure.
+//! Decides when the cluster needs a backup. Performs no I/O.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::types::backup::{Backup, BackupReason, Backups, Subject};
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
-/// A backup may be the cause of its own interruption, so this many in a row count as a failure.
-const MOST_INTERRUPTIONS: u32 = 3;
+/// The number of consecutive interruptions that count as a failure. A backup may be the cause of its own interruption.
+const MAX_INTERRUPTIONS: u32 = 3;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts<'a> {
@@ -21,20 +21,20 @@ pub(super) struct Facts<'a> {
     pub(super) now: Timestamp,
 }
 
-/// The next backup.
+/// The reason for a backup, and the time at which it is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Due {
     pub(super) reason: BackupReason,
     pub(super) at: Timestamp,
 }
 
-/// The delay after the last of `failures` consecutive failures.
+/// Returns the delay after the last of `failures` consecutive failures.
 pub(super) fn backoff(failures: u32) -> Duration {
     MINUTE.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(HOUR)
 }
 
 impl Facts<'_> {
-    /// The next backup to start. A request does not wait for the backoff after a failure.
+    /// Returns the next backup to start. A requested backup does not wait for the backoff after a failure.
     pub(super) fn next(&self) -> Option<Due> {
         if self.backups.requested.is_some() {
             return Some(Due { reason: BackupReason::Request, at: self.now });
@@ -43,7 +43,7 @@ impl Facts<'_> {
         Some(Due { at: self.retry_time().map_or(needed.at, |retry| retry.max(needed.at)), ..needed })
     }
 
-    /// The backup that the cluster has needed for too long.
+    /// Returns the backup that is still outstanding after its grace period, if any.
     pub(super) fn overdue(&self) -> Option<Due> {
         let owed =
             self.backups.owed.map(|owed| Due { reason: owed.reason, at: Timestamp::from_millisecond(owed.since_ms).unwrap_or_default() });
@@ -57,7 +57,7 @@ impl Facts<'_> {
         }
     }
 
-    /// Why no existing backup may lead to the present data.
+    /// Returns the reason for an immediate backup: the current data may not be recoverable from any existing backup.
     fn urgent(&self) -> Option<BackupReason> {
         let Some(last) = &self.backups.last_success else {
             return Some(BackupReason::First);
@@ -71,30 +71,31 @@ impl Facts<'_> {
         self.backups.owed.map(|owed| owed.reason)
     }
 
-    /// However many due times have passed since the start of the last successful backup, one backup serves them all.
+    /// Returns the next scheduled backup. One backup covers all due times since the start of the last successful backup.
     fn scheduled(&self) -> Option<Due> {
         let last = self.backups.last_success.as_ref()?;
         let next = self.schedule?.next_after(last.started())?;
-        let at = if self.is_from_a_wrong_clock(last) { self.now } else { next };
+        let at = if self.is_in_future(last) { self.now } else { next };
         Some(Due { reason: BackupReason::Schedule, at })
     }
 
-    /// The end of the backoff after the last failure, or the next due time if that is earlier.
+    /// Returns the end of the backoff after the last failure, or the next due time if that is earlier.
     fn retry_time(&self) -> Option<Timestamp> {
         let failure = self.backups.failure.as_ref()?;
         let ended = failure.ended()?;
         // The clock may have jumped while the backup ran.
-        let is_from_a_wrong_clock = ended > after(self.now, MINUTE);
-        if !is_same_data(&failure.subject, self.subject) || is_from_a_wrong_clock {
+        let is_in_future = ended > after(self.now, MINUTE);
+        if !is_same_data(&failure.subject, self.subject) || is_in_future {
             return None;
         }
-        // A backup that fails late must not run all the time.
+        // Wait at least as long as the failed backup ran, so that a backup that fails late does not run continuously.
         let backoff_end = after(ended, backoff(self.backups.failures).max(failure.duration()));
         let next_due = self.schedule.and_then(|schedule| schedule.next_after(ended));
         Some(next_due.map_or(backoff_end, |due| due.min(backoff_end)))
     }
 
-    /// How long after `due` a backup may end: one period of the schedule, from a minute to an hour, and twice the last backup's time.
+    /// Returns how long after `due` a backup may end: one period of the schedule, clamped to between a minute and an hour, plus twice the
+    /// duration of the last backup.
     fn grace(&self, due: Timestamp) -> Duration {
         let following = self.schedule.and_then(|schedule| schedule.next_after(due));
         let period = following.map_or(HOUR, |following| following.duration_since(due).unsigned_abs());
@@ -102,15 +103,15 @@ impl Facts<'_> {
         period.clamp(MINUTE, HOUR).saturating_add(usual.saturating_mul(2))
     }
 
-    /// A time far in the future would suspend the backups until then.
-    fn is_from_a_wrong_clock(&self, backup: &Backup) -> bool {
+    /// Whether `backup` started far in the future, which indicates a wrong clock. It would otherwise suspend backups until that time.
+    fn is_in_future(&self, backup: &Backup) -> bool {
         backup.started() > after(self.now, HOUR)
     }
 }
 
-/// Notes that `member` starts a backup, and returns its ID.
+/// Records that `member` starts a backup, and returns the backup's ID.
 pub(super) fn start(backups: &mut Backups, member: &str, reason: BackupReason, subject: Subject, now: Timestamp) -> u64 {
-    // The engine forgets a gap when PostgreSQL ends the backup, and the tool can still fail after that.
+    // The engine clears a gap when PostgreSQL ends the backup, but the tool can still fail after that. So record the reason first.
     let urgent = Facts { backups, schedule: None, subject: &subject, now }.urgent();
     if let Some(urgent) = urgent {
         backups.owe(urgent, now);
@@ -123,15 +124,15 @@ pub(super) fn start(backups: &mut Backups, member: &str, reason: BackupReason, s
     id
 }
 
-/// Notes that the recorded backup no longer runs. The caller leads, and runs none.
+/// Records that the running backup was interrupted. The caller must be the leader, and must not be running a backup.
 pub(super) fn close_interrupted(backups: &mut Backups, now: Timestamp) {
     let Some(running) = &backups.running else { return };
     backups.interruptions = backups.interruptions.saturating_add(1);
-    if backups.interruptions < MOST_INTERRUPTIONS {
+    if backups.interruptions < MAX_INTERRUPTIONS {
         backups.running = None;
         return;
     }
-    let error = format!("it was interrupted {MOST_INTERRUPTIONS} times in a row, because the primary or its agent stopped");
+    let error = format!("it was interrupted {MAX_INTERRUPTIONS} times in a row, because the primary or its agent stopped");
     backups.finish(running.id, now, Some(error));
 }
 
@@ -151,7 +152,7 @@ mod tests {
     use super::*;
     use crate::settings::BackupPolicy;
 
-    /// A time in January 2027, as in `03 02:00`.
+    /// Parses a day and time in January 2027, such as `03 02:00`.
     fn time(text: &str) -> Timestamp {
         format!("2027-01-{text}:00Z").parse().unwrap()
     }
@@ -160,7 +161,7 @@ mod tests {
         super::start(backups, "a", Schedule, subject.clone(), time(at))
     }
 
-    /// The record after these runs, each with its start, its end and its success.
+    /// Returns the record after these runs. Each run is a start time, an end time, and whether it succeeded.
     fn after_runs(runs: &[(&str, &str, bool)]) -> Backups {
         let mut backups = Backups::default();
         for (started, ended, has_succeeded) in runs {
@@ -170,7 +171,7 @@ mod tests {
         backups
     }
 
-    /// The next backup and whether one is overdue, with a nightly schedule.
+    /// Returns the reason and time of the next backup under a nightly schedule, and whether a backup is overdue.
     fn decide(backups: &Backups, subject: &Subject, now: &str) -> (BackupReason, Timestamp, bool) {
         let policy = BackupPolicy::read(json!({"quorate": {"backup_schedule": "0 2 * * *"}}).as_object().unwrap()).0;
         let facts = Facts { backups, schedule: policy.schedule.as_ref(), subject, now: time(now) };
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn one_backup_serves_each_due_time_and_failures_back_off() {
+    fn next_backup_follows_schedule_and_backoff() {
         let done = ("03 02:00", "03 02:10", true);
         let failed = ("04 02:00", "04 02:00", false);
         for (runs, now, reason, at, is_overdue) in [
@@ -198,7 +199,7 @@ mod tests {
             (vec![done, ("04 02:00", "04 22:00", false)], "04 22:00", Schedule, "05 02:00", true),
             // The clock was a week ahead when the backup failed.
             (vec![done, ("04 02:00", "11 02:00", false)], "04 02:05", Schedule, "04 02:00", false),
-            // A failed request is not repeated.
+            // A requested backup that fails is not retried.
             (vec![done, ("03 12:00", "03 12:00", false)], "03 12:30", Schedule, "04 02:00", false),
         ] {
             assert_eq!(decide(&after_runs(&runs), &Subject::default(), now), (reason, time(at), is_overdue), "{runs:?} at {now}");
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn new_data_and_gaps_get_exactly_one_backup() {
+    fn new_data_or_archive_gap_triggers_one_backup() {
         for (subject, reason) in [
             (Subject { system_id: Some("7".into()), ..Subject::default() }, NewData),
             (Subject { cutover: Some(1), ..Subject::default() }, NewData),
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_backup_is_retried_although_it_cleared_the_gap() {
+    fn failed_backup_is_retried_after_gap_is_cleared() {
         let mut backups = after_runs(&[("03 02:00", "03 02:10", true)]);
         let id = start(&mut backups, "03 12:00", &Subject { gap_end: Some(1), ..Subject::default() });
         backups.finish(id, time("03 12:00"), Some(String::new()));
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_needs_a_backup_that_begins_after_it() {
+    fn request_is_satisfied_only_by_later_backup() {
         let subject = Subject::default();
         let mut backups = after_runs(&[("03 02:00", "03 02:00", false)]);
         let earlier = start(&mut backups, "03 02:01", &subject);
@@ -247,12 +248,12 @@ mod tests {
     }
 
     #[test]
-    fn only_repeated_interruptions_are_a_failure() {
+    fn only_repeated_interruptions_count_as_failure() {
         let mut backups = Backups::default();
         for expected_failures in [0, 0, 1] {
             let id = start(&mut backups, "03 02:00", &Subject::default());
             close_interrupted(&mut backups, time("03 02:00"));
-            // The former primary reports too late.
+            // The former primary reports its result too late.
             backups.finish(id, time("03 02:01"), None);
             assert_eq!((backups.failures, &backups.running, &backups.last_success), (expected_failures, &None, &None));
         }

@@ -1,4 +1,4 @@
-//! Adapts the dynamic configuration of a lost cluster to the cluster that is created from its backup. Pure.
+//! Adapts the dynamic configuration of a lost cluster to the cluster that is created from its backup. Performs no I/O.
 
 use serde_json::{Map, Value};
 
@@ -6,7 +6,7 @@ use crate::settings::RecoverySettings;
 
 type Document = Map<String, Value>;
 
-/// They describe the former cluster's state, or use its repository. The new nodes have their own archive in their files.
+/// The settings that describe the former cluster's state or use its repository. The new nodes configure their archive in their own files.
 const DROPPED: [&str; 10] = [
     "pause",
     "standby_cluster",
@@ -25,7 +25,7 @@ const OTHER_SCHEDULES: [&str; 2] = ["quorate.backup_full_schedule", "quorate.bac
 const RETENTION: &str = "quorate.backup_retention_days";
 const ACCESS_RULES: &str = "postgresql.pg_hba";
 
-/// The new cluster's configuration, and a note for each difference from the `former` one.
+/// Returns the new cluster's configuration, and a note for each difference from the `former` configuration.
 pub(super) fn adapt(former: Option<Document>, recovery: &RecoverySettings, takes_backups: bool) -> (Document, Vec<String>) {
     let Some(mut document) = former else {
         return (recovery.defaults.clone(), vec!["the backup has no dynamic configuration, so the cluster has the default one".to_owned()]);
@@ -70,7 +70,7 @@ fn set(document: &mut Document, path: &str, value: Value) {
     document.insert(section.to_owned(), inner.into());
 }
 
-/// Returns whether it was set. The names of parameters are case-insensitive.
+/// Removes the setting at `path`, and returns whether it was set. Parameter names are case-insensitive.
 fn remove(document: &mut Document, path: &str) -> bool {
     if let Some((section, rest)) = path.split_once('.') {
         return document.get_mut(section).and_then(Value::as_object_mut).is_some_and(|inner| remove(inner, rest));
@@ -88,7 +88,7 @@ mod tests {
     use crate::settings::CommandLine;
 
     #[test]
-    fn settings_stay_except_for_the_former_archive_and_state() {
+    fn settings_are_inherited_except_archive_and_state() {
         let defaults = json!({"ttl": 10, "quorate": {"backup_schedule": "new"}, "postgresql": {"pg_hba": ["members", "default"]}});
         let mut recovery = RecoverySettings::new(CommandLine::split("tool").unwrap());
         recovery.defaults = defaults.as_object().unwrap().clone();

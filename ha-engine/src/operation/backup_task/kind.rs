@@ -1,21 +1,21 @@
-//! Decides between a full and a differential backup. Pure.
+//! Chooses between a full and a differential backup. Performs no I/O.
 
 use jiff::{SignedDuration, Timestamp};
 
 use crate::operation::catalogue::branch::Branch;
 use crate::settings::Schedule;
 
-/// A week, less a margin for a nightly backup that starts earlier than the last full one did.
+/// One week, minus a margin for a nightly backup that starts earlier in the day than the last full backup did.
 const FULL_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24 - 6);
 
-/// Whether a backup that starts `now` on the `own` branch must be a full one.
+/// Whether a backup that starts `now` on the `own` branch must be a full backup.
 pub(in crate::operation) fn is_full_due(own: &Branch<'_>, schedule: Option<&Schedule>, now: Timestamp) -> bool {
-    // pgBackRest builds on the stanza's newest full backup, whichever timeline that is on.
+    // pgBackRest bases a differential backup on the stanza's newest full backup, regardless of its timeline.
     let Some(base) = own.catalogue.backups.iter().rfind(|backup| backup.is_full()) else { return true };
     if !own.holds(base) {
         return true;
     }
-    // A damaged differential backup may have failed on the files of its full one.
+    // If a differential backup is damaged, the damage may be in the files of its full backup.
     if own.catalogue.backups.iter().any(|backup| backup.base() == base.label && backup.is_damaged()) {
         return true;
     }

@@ -1,7 +1,7 @@
 //! The task that takes the cluster's backups on the primary.
 //!
-//! The primary claims each backup in the operation record by compare-and-set, and records its end there. The command runs beside the HA
-//! loop, and is killed when this node stops being the primary. The next primary finds the backup still due, and repeats it.
+//! The primary claims each backup in the operation record by compare-and-set, and records its end there. The command runs concurrently with
+//! the HA loop, and is killed when this node stops being the primary. The next primary finds that the backup is still due, and repeats it.
 
 mod due;
 mod inherited;
@@ -33,19 +33,19 @@ use crate::settings::{BackupPolicy, Repository, SyncMode};
 use crate::types::backup::{Backup, BackupReason, Backups, Subject, Taken};
 use crate::types::operation::{Phase, Record};
 
-/// The pause after an error of the store or of the server.
-const RETRY: Duration = Duration::from_secs(10);
+/// The delay after an error from the store or the server.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The longest wait for a due time. Timers do not follow a change of the wall clock.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+/// The maximum sleep while waiting for a due time. Timers do not follow changes of the wall clock.
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// After the default timeout, a backup must read and write this many bytes in each period. One that only polls moves fewer.
-const LEAST_BYTES: u64 = 256 << 20;
+/// The minimum I/O per `PERIOD` for a backup to continue past the default timeout. A backup that only polls stays below it.
+const MIN_BYTES_PER_PERIOD: u64 = 256 << 20;
 const PERIOD: Duration = Duration::from_secs(60 * 60);
 
 const NO_COMMAND: &str = "the primary's file has neither `quorate.backup` nor `quorate.backup_command`; set one on every node, or run `quorate init --backup-repo`";
 
-/// What one agent knows about the cluster's backups.
+/// The state of the cluster's backups, as seen by one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -58,50 +58,50 @@ pub struct BackupStatus {
     pub has_schedule: bool,
     /// Whether this node has `quorate.recovery`.
     pub has_recovery: bool,
-    /// The backup that should have ended by now, and the Unix time since which it is due.
+    /// The reason for the overdue backup, and the Unix time in milliseconds at which it became due.
     pub overdue: Option<(BackupReason, i64)>,
     /// Whether this node is the primary, and has claimed the running backup.
     pub is_running_here: bool,
     /// The last line of output of the backup that runs on this node.
     pub progress: Option<String>,
-    /// What this node has last read in its repository, or why it could not.
+    /// The report from this node's last read of its repository, or the error from that read.
     #[serde(skip)]
     pub repository: Option<Result<RepositoryReport, String>>,
-    /// The retention among this node's own pgBackRest options in days, if it is longer than the cluster's.
+    /// The retention in days from this node's own pgBackRest options, if it is longer than the cluster's.
     #[serde(skip)]
     pub longer_own_retention: Option<u32>,
 }
 
 impl BackupStatus {
-    /// Whether the agents are meant to take backups.
+    /// Whether the agents are configured to take backups.
     pub fn is_configured(&self) -> bool {
         self.has_command || self.has_schedule
     }
 }
 
 /// A backup whose command has ended.
-struct Ended {
+struct EndedBackup {
     claim: Backup,
     at: Timestamp,
     outcome: Result<Taken, String>,
 }
 
 impl Operator {
-    /// The backups as the engine last loaded them.
+    /// Returns the status of the backups, from the record as the engine last loaded it.
     #[doc(hidden)]
     pub fn backup_status(&self) -> BackupStatus {
         let record = self.engine.gate.borrow().record.clone();
         self.status_of(record, &self.engine.last_view().unwrap_or_default())
     }
 
-    /// The backups as the store has them now.
+    /// Returns the status of the backups, from a fresh read of the store.
     #[doc(hidden)]
     pub async fn load_backup_status(&self) -> Result<BackupStatus, Refusal> {
         let Loaded { view, record, .. } = self.load().await?;
         Ok(self.status_of(record, &view))
     }
 
-    /// Asks the primary for a backup. Returns the ID for [`Backups::result_of`].
+    /// Requests a backup from the primary. Returns the ID to pass to [`Backups::result_of`].
     #[doc(hidden)]
     pub async fn request_backup(&self) -> Result<u64, Refusal> {
         if self.config().standby_cluster.is_some() {
@@ -151,7 +151,7 @@ impl Operator {
             if self.host.settings().takes_backups() {
                 log(node.end_backup().await);
             }
-            // It outlasts a demotion, because this node may lead again before another one has repeated the backup.
+            // An unrecorded result is kept across a demotion, because this node may lead again before another has repeated the backup.
             let mut unrecorded = None;
             while self.engine.until_primary().await.is_ok() {
                 let as_primary = async { tokio::join!(self.follow_schedule(node, &mut unrecorded), self.save_configurations(node)) };
@@ -162,17 +162,17 @@ impl Operator {
         let _ = until_cancelled(&self.stop.token(), work).await;
     }
 
-    async fn follow_schedule(&self, node: &dyn Tool, unrecorded: &mut Option<Ended>) {
+    async fn follow_schedule(&self, node: &dyn Tool, unrecorded: &mut Option<EndedBackup>) {
         let mut cycles = self.engine.subscribe();
         let mut handled = None;
         loop {
             cycles.mark_unchanged();
-            // An unrecorded backup would look like one that the repository needs.
+            // Until its end is recorded, a finished backup would appear to be still needed.
             if unrecorded.is_none() {
                 self.tend_repository(&mut handled).await;
             }
             let Some(wait) = log(self.take_due_backup(node, unrecorded).await) else {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             tokio::select! {
@@ -183,8 +183,8 @@ impl Operator {
         }
     }
 
-    /// Takes a backup if one is due. Returns how long nothing needs to be done, unless the record changes.
-    async fn take_due_backup(&self, node: &dyn Tool, unrecorded: &mut Option<Ended>) -> Result<Duration> {
+    /// Takes a backup if one is due. Returns how long the caller may sleep, unless the record changes.
+    async fn take_due_backup(&self, node: &dyn Tool, unrecorded: &mut Option<EndedBackup>) -> Result<Duration> {
         self.record_end(unrecorded).await?;
         let policy = self.config().backups();
         let now = self.engine.clock.wall();
@@ -194,15 +194,15 @@ impl Operator {
         let is_due = due.is_some_and(|due| due.at <= now);
         if !is_due && known.backups.running.is_none() {
             self.start_due_rehearsal(&policy, now).await?;
-            return Ok(due.map_or(LONGEST_WAIT, |due| due.at.duration_since(now).unsigned_abs().min(LONGEST_WAIT)));
+            return Ok(due.map_or(MAX_WAIT, |due| due.at.duration_since(now).unsigned_abs().min(MAX_WAIT)));
         }
         if known.backups.requested.is_none() && self.awaits_archiving(node).await? {
-            return Ok(LONGEST_WAIT);
+            return Ok(MAX_WAIT);
         }
         if known.backups.requested.is_none() && self.awaits_first_checkpoint() {
-            return Ok(RETRY);
+            return Ok(RETRY_DELAY);
         }
-        let Some(backup) = self.claim(&policy).await? else { return Ok(LONGEST_WAIT) };
+        let Some(backup) = self.claim(&policy).await? else { return Ok(MAX_WAIT) };
 
         self.report_backup(format!("starting {}", backup.reason), false);
         let outcome = self.run_command(node, &backup, &policy).await.map_err(|error| format!("{error:#}"));
@@ -211,14 +211,14 @@ impl Operator {
             Ok(Taken { damage: Some(damage), .. }) => self.report_backup(format!("{} has ended, and {damage}", backup.reason), true),
             Err(error) => self.report_backup(format!("{} has failed: {error}", backup.reason), true),
         }
-        *unrecorded = Some(Ended { claim: backup, at: self.engine.clock.wall(), outcome });
+        *unrecorded = Some(EndedBackup { claim: backup, at: self.engine.clock.wall(), outcome });
         self.record_end(unrecorded).await?;
         Ok(Duration::ZERO)
     }
 
-    /// Writes the end of a backup to the store, and only then forgets it.
-    async fn record_end(&self, unrecorded: &mut Option<Ended>) -> Result<()> {
-        let Some(Ended { claim, at, outcome }) = unrecorded.as_ref() else { return Ok(()) };
+    /// Writes the result in `unrecorded` to the store, and clears it only after the write has succeeded.
+    async fn record_end(&self, unrecorded: &mut Option<EndedBackup>) -> Result<()> {
+        let Some(EndedBackup { claim, at, outcome }) = unrecorded.as_ref() else { return Ok(()) };
         let finish = |loaded: &mut Loaded| {
             if let Some(running) = loaded.record.backups.running.as_mut().filter(|running| *running == claim) {
                 let taken = outcome.clone().unwrap_or_default();
@@ -236,10 +236,10 @@ impl Operator {
     fn next_backup(&self, record: &Record, view: &ClusterView, policy: &BackupPolicy, now: Timestamp) -> Option<due::Due> {
         let schedule = policy.all_schedules();
         let is_wanted = schedule.is_some() || record.backups.requested.is_some() || self.host.settings().takes_backups();
-        // A new backup could expire the one that a restore reads, and a cutover would interrupt it. A rehearsal matters less.
+        // A new backup could expire the one that a restore reads, and a cutover would interrupt it. Backups take priority over rehearsals.
         let is_operation_working =
             record.active().is_some_and(|operation| operation.phase != Phase::Ready && !operation.request.is_rehearsal());
-        // A new cluster writes its identifier after its lock.
+        // A new cluster writes its system identifier only after it has acquired the lock.
         if !is_wanted || is_operation_working || view.system_id().is_none() {
             return None;
         }
@@ -247,14 +247,16 @@ impl Operator {
         Facts { backups: &record.backups, schedule: schedule.as_ref(), subject: &subject, now }.next()
     }
 
-    /// A backup requests an immediate checkpoint, which would keep a new primary from loading its synchronous standbys.
+    /// Whether a backup must wait for the checkpoint after a promotion. A backup requests an immediate checkpoint, which would keep the new
+    /// primary from loading its list of synchronous standbys.
     fn awaits_first_checkpoint(&self) -> bool {
         let view = self.engine.last_view().unwrap_or_default();
         let is_pending = view.member(&self.engine.me).is_some_and(|member| member.record.checkpoint_after_promote == Some(false));
         is_pending && self.config().synchronous_mode != SyncMode::Off
     }
 
-    /// Whether archiving is configured, and needs a restart. After a reload, the backup command appears before the engine knows that.
+    /// Whether archiving is configured but needs a restart to take effect. This previews the latest settings, because after a reload the
+    /// backup command becomes visible before the engine has applied the new `archive_mode`.
     async fn awaits_archiving(&self, node: &dyn Tool) -> Result<bool> {
         let applied = Arc::clone(&self.engine.snapshot().settings);
         let latest = self.host.preview(&applied.global.document).unwrap_or(applied);
@@ -262,7 +264,7 @@ impl Operator {
         Ok(is_configured && node.is_archiving_off().await?)
     }
 
-    /// Records the start of the backup that is due according to the store.
+    /// Records the start of the backup that is due according to the store, and returns that backup.
     async fn claim(&self, policy: &BackupPolicy) -> Result<Option<Backup>> {
         let mut loaded = self.load().await?;
         if loaded.view.leader_name() != Some(&self.engine.me) {
@@ -295,12 +297,12 @@ impl Operator {
         let outcome = tokio::select! {
             biased;
             outcome = back_up => outcome,
-            () = until_late(policy, || node.bytes_moved_by_backup()) => {
+            () = until_timeout(policy, || node.bytes_moved_by_backup()) => {
                 Err(anyhow!("it was killed after `quorate.backup_timeout`, which is {} s", policy.timeout.as_secs()))
             }
         };
         node.clear_backup_progress();
-        // The user's own command may write to the repository too, where pgBackRest expires nothing.
+        // The user's own command may also write to the repository, where pgBackRest expires nothing by itself.
         if outcome.is_ok() {
             self.readings.is_expiry_due.store(true, std::sync::atomic::Ordering::Relaxed);
         }
@@ -316,7 +318,7 @@ impl Operator {
             let document = &settings.global.document;
             if saved.as_ref() != Some(document) && self.host.settings().takes_backups() {
                 if log(node.save_configuration(document).await).is_none() {
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
                 saved = Some(document.clone());
@@ -335,23 +337,23 @@ impl Operator {
         }
     }
 
-    /// Updates the engine's copy of the record, and has it run a cycle.
+    /// Updates the engine's copy of the record, and triggers a cycle.
     fn publish_backups(&self, backups: Backups) {
         self.tell_engine(|gate| gate.record.backups = backups);
     }
 
-    fn report_backup(&self, what: String, is_failure: bool) {
+    fn report_backup(&self, message: String, is_failure: bool) {
         if is_failure {
-            tracing::error!("{what}");
+            tracing::error!("{message}");
         } else {
-            tracing::info!("{what}");
+            tracing::info!("{message}");
         }
-        self.engine.note(journal::Record::new(Rule::Effect, what).fact("code", "backup"));
+        self.engine.note(journal::Record::new(Rule::Effect, message).fact("code", "backup"));
     }
 }
 
-/// Returns when a backup that begins now must be killed.
-async fn until_late<F: Future<Output = u64>>(policy: &BackupPolicy, bytes_moved: impl Fn() -> F) {
+/// Completes when a backup that starts at the time of the call must be killed.
+async fn until_timeout<F: Future<Output = u64>>(policy: &BackupPolicy, bytes_moved: impl Fn() -> F) {
     if policy.is_timeout_set {
         return sleep(policy.timeout).await;
     }
@@ -359,7 +361,7 @@ async fn until_late<F: Future<Output = u64>>(policy: &BackupPolicy, bytes_moved:
     loop {
         let before = bytes_moved().await;
         sleep(PERIOD).await;
-        if bytes_moved().await.abs_diff(before) < LEAST_BYTES {
+        if bytes_moved().await.abs_diff(before) < MIN_BYTES_PER_PERIOD {
             return;
         }
     }
@@ -377,12 +379,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_default_timeout_spares_a_backup_that_makes_progress() {
+    async fn progress_extends_only_the_default_timeout() {
         for (timeout, working_hours, killed_after) in [(json!(null), 1, 24), (json!(null), 40, 41), (json!("24h"), 40, 24)] {
             let policy = BackupPolicy::read(json!({"quorate": {"backup_timeout": timeout}}).as_object().unwrap()).0;
             let began = Instant::now();
             let hours = || began.elapsed().as_secs() / 3600;
-            until_late(&policy, || std::future::ready((hours().min(working_hours) << 30) + hours())).await;
+            until_timeout(&policy, || std::future::ready((hours().min(working_hours) << 30) + hours())).await;
             assert_eq!(hours(), killed_after, "{timeout} {working_hours}");
         }
     }

@@ -16,25 +16,26 @@ use crate::operation::local::{Node, PgBackRest, Position};
 use crate::operation::{Operator, Refusal, until_cancelled};
 use crate::settings::Repository;
 
-/// The pause between two readings, and that after a failed one.
-const INTERVAL: Duration = Duration::from_secs(10 * 60);
-const AFTER_FAILURE: Duration = Duration::from_secs(60);
+/// The interval between two reads of the repository, after a success and after a failure.
+const READ_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A reading serves all requests for this long, or for this many times its own duration. `GET /check` needs no credentials.
-const FRESH: Duration = Duration::from_secs(1);
-const FRESH_FACTOR: u32 = 5;
+/// Requests reuse a reading for this long, or for this multiple of the read's duration if that is longer. This limits the load from
+/// `GET /check`, which needs no credentials.
+const MIN_CACHE_TIME: Duration = Duration::from_secs(1);
+const CACHE_TIME_FACTOR: u32 = 5;
 
 /// How long a client's request waits for a reading.
-const REQUEST: Duration = Duration::from_secs(40);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 const NO_REPOSITORY: &str = "the node's file has no `quorate.backup`, so the agent reads no repository; see \"Back up\" in the manual";
 
-/// The latest reading, and the way to ask for another.
+/// The result of the latest read of the repository, and the signal that requests another read.
 #[derive(Debug, Default)]
 pub(in crate::operation) struct Readings {
     latest: watch::Sender<Option<Arc<Reading>>>,
-    wanted: Notify,
-    /// Whether the primary must expire backups, after a backup or an operator's confirmation.
+    refresh_requested: Notify,
+    /// Whether the primary must expire backups. Set after a backup or an operator's confirmation.
     pub(super) is_expiry_due: std::sync::atomic::AtomicBool,
 }
 
@@ -44,11 +45,11 @@ pub(super) struct Reading {
     ended: Instant,
     duration: Duration,
     pub(super) result: Result<RepositoryReport, String>,
-    /// The newest backup, and the retention that the repository records.
+    /// The label of the newest backup, and the retention that is recorded in the repository.
     pub(super) record: Option<(String, Option<u32>)>,
 }
 
-/// What a reading depends on besides the repository. A change makes it obsolete.
+/// The inputs of a reading other than the repository's content. If any of them changes, the reading is stale.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Basis {
     repository: Repository,
@@ -61,14 +62,14 @@ pub(super) struct Basis {
     damaged: BTreeSet<String>,
 }
 
-/// The primary's view of its repository.
+/// The catalogue of the repository, and the report that is derived from it.
 pub(super) struct Survey {
     pub(super) catalogue: Catalogue,
     pub(super) report: RepositoryReport,
 }
 
 impl Operator {
-    /// The node and its repository, if it has one.
+    /// Returns the node and its repository, if one is configured.
     pub(super) fn repository(&self) -> Option<(&Node, Repository)> {
         Some((self.node.as_deref()?, self.host.settings().repository?))
     }
@@ -87,22 +88,22 @@ impl Operator {
         })
     }
 
-    /// The latest reading of the node's present repository.
+    /// Returns the latest reading, if it is of the repository that is currently configured.
     pub(super) fn reading(&self) -> Option<Arc<Reading>> {
         let (_, repository) = self.repository()?;
         self.readings.latest.borrow().clone().filter(|reading| reading.basis.repository == repository)
     }
 
-    /// Has the repository read again.
+    /// Requests a new read of the repository.
     pub(super) fn outdate_reading(&self) {
-        self.readings.wanted.notify_one();
+        self.readings.refresh_requested.notify_one();
     }
 
     /// Waits up to `limit` for a recent reading of the repository. Returns whether there is one.
     #[doc(hidden)]
     pub async fn refresh_repository(&self, limit: Duration) -> bool {
-        let asked = Instant::now();
-        let is_recent = |reading: &Reading| asked <= reading.ended + FRESH.max(reading.duration * FRESH_FACTOR);
+        let requested_at = Instant::now();
+        let is_recent = |reading: &Reading| requested_at <= reading.ended + MIN_CACHE_TIME.max(reading.duration * CACHE_TIME_FACTOR);
         let mut readings = self.readings.latest.subscribe();
         let wait = async {
             while let Some(basis) = self.basis() {
@@ -117,13 +118,13 @@ impl Operator {
         timeout(limit, wait).await.unwrap_or_default()
     }
 
-    /// The content of the repository, or `None` while the agent is still reading it.
+    /// Returns the report on the repository, or `None` while the agent is still reading it.
     #[doc(hidden)]
     pub async fn repository_report(&self) -> Result<Option<RepositoryReport>, Refusal> {
         if self.repository().is_none() {
             return Err(Refusal::Invalid(NO_REPOSITORY.to_owned()));
         }
-        if !self.refresh_repository(REQUEST).await {
+        if !self.refresh_repository(REQUEST_TIMEOUT).await {
             return Ok(None);
         }
         self.reading().map(|reading| reading.result.clone().map_err(Refusal::Invalid)).transpose()
@@ -132,42 +133,42 @@ impl Operator {
     /// Reads the repository regularly, on request, and after a change that affects the result, until [`Operator::stop`].
     pub(in crate::operation) async fn watch_repository(&self) {
         let Some(node) = &self.node else { return };
-        let _ = until_cancelled(&self.stop.token(), async { tokio::join!(self.keep_reading(node), self.keep_configuring(node)) }).await;
+        let _ = until_cancelled(&self.stop.token(), async { tokio::join!(self.read_loop(node), self.configure_loop(node)) }).await;
     }
 
-    async fn keep_reading(&self, node: &Node) {
+    async fn read_loop(&self, node: &Node) {
         let mut cycles = self.engine.subscribe();
-        let mut is_wanted = false;
+        let mut is_requested = false;
         while cycles.has_changed().is_ok() {
             cycles.mark_unchanged();
             let last = self.readings.latest.borrow().clone();
-            let due_at = last.as_ref().map(|last| last.ended + if last.result.is_ok() { INTERVAL } else { AFTER_FAILURE });
+            let due_at = last.as_ref().map(|last| last.ended + if last.result.is_ok() { READ_INTERVAL } else { RETRY_INTERVAL });
             let basis = self.basis();
             let is_current = last.is_some_and(|last| Some(&last.basis) == basis.as_ref()) && due_at > Some(Instant::now());
             let has_repository = basis.is_some();
-            if let Some(basis) = basis.filter(|_| is_wanted || !is_current) {
+            if let Some(basis) = basis.filter(|_| is_requested || !is_current) {
                 self.readings.latest.send_replace(Some(Arc::new(self.read(node, basis).await)));
-                is_wanted = false;
+                is_requested = false;
                 continue;
             }
             tokio::select! {
                 biased;
-                () = self.readings.wanted.notified() => is_wanted = true,
+                () = self.readings.refresh_requested.notified() => is_requested = true,
                 _ = cycles.changed() => {}
                 () = sleep_until(due_at.unwrap_or_else(Instant::now)), if has_repository => {}
             }
         }
     }
 
-    /// Follows each reload, also while a reading waits for the repository.
-    async fn keep_configuring(&self, node: &Node) {
+    /// Updates pgBackRest's configuration file after each reload, even while a read is blocked on the repository.
+    async fn configure_loop(&self, node: &Node) {
         let mut cycles = self.engine.subscribe();
         let mut configured = None;
         loop {
             let settings = Arc::clone(&cycles.borrow_and_update().settings);
             let wanted = self.host.settings().repository.map(|repository| (repository, settings.global.document.clone()));
             if let Some((repository, _)) = wanted.as_ref().filter(|_| wanted != configured) {
-                // The next reading reports a failure.
+                // An error is reported by the next read of the repository.
                 configured = node.pgbackrest(repository).await.ok().and(wanted.clone());
             }
             super::log(self.publish_own_retention().await);
@@ -200,7 +201,7 @@ impl Operator {
         Reading { basis, ended: Instant::now(), duration: began.elapsed(), result, record }
     }
 
-    /// Reads and judges the repository. Only the primary has a `position`.
+    /// Reads the catalogue and builds the report. Only the primary passes a `position`.
     pub(super) async fn survey(&self, node: &Node, tool: &PgBackRest, position: Option<&Position>) -> Result<Survey> {
         let is_handing_over = self.engine.wal_status().archive_pending > 0;
         let catalogue = node.catalogue(tool).await?;
@@ -211,7 +212,7 @@ impl Operator {
         let mut report = RepositoryReport::of(&catalogue, own.as_ref());
         report.repository = tool.repository.to_string();
         if let (Some(own), Some(position)) = (&own, position) {
-            // The WAL of a former primary may still be on its way.
+            // The WAL of a former primary may not have reached the archive yet.
             let archived_until = if is_handing_over { 0 } else { position.archived_until };
             report.judge(own, &Primary { archived_until, latest: node.latest_timeline(tool, own).await?, retention: self.retention() });
             if let Some(newest) = report.newest() {

@@ -9,14 +9,14 @@ use crate::types::backup::Rehearsal;
 use crate::types::operation::request::Request;
 
 impl Operator {
-    /// The primary calls it while no backup is due. One rehearsal serves all times that have passed.
+    /// Starts a rehearsal if one is due. The primary calls this while no backup is due. One rehearsal covers all missed due times.
     pub(super) async fn start_due_rehearsal(&self, policy: &BackupPolicy, now: Timestamp) -> Result<()> {
         let backups = self.engine.gate.borrow().record.backups.clone();
         let since = backups.rehearsals_since_ms.and_then(|ms| Timestamp::from_millisecond(ms).ok());
         let Some(schedule) = &policy.rehearsal_schedule else {
             return if since.is_some() { self.count_rehearsals_from(None, None).await } else { Ok(()) };
         };
-        // A time in the future comes from a wrong clock.
+        // A time in the future comes from a wrong clock, so restart the schedule from the current time.
         let Some(since) = since.filter(|since| *since <= now) else { return self.count_rehearsals_from(Some(now), None).await };
         let is_due = schedule.next_after(since).is_some_and(|due| due <= now);
         if !is_due || backups.last_success.is_none() || self.active().is_some() || self.config().pause {

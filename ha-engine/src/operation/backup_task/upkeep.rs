@@ -1,4 +1,4 @@
-//! What the primary does with the repository of `quorate.backup`: it takes backups, records the retention, and expires backups.
+//! The primary's maintenance of the `quorate.backup` repository: taking backups, recording the retention, and expiring backups.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,7 @@ impl Operator {
         };
         let is_full = own.is_none_or(|own| is_full_due(&own, policy.full_schedule.as_ref(), claim.started()));
         let mut annotations = vec![(annotation::SEGMENT_SIZE, position.segments.size().to_string())];
-        // An operator's request confirms that the repository is this cluster's.
+        // An operator's request confirms that the repository belongs to this cluster.
         if is_followed || claim.reason == BackupReason::Request {
             annotations.push((annotation::CURRENT, annotation::YES.to_owned()));
         }
@@ -42,7 +42,7 @@ impl Operator {
         node.take_backup(&tool, &catalogue, options).await
     }
 
-    /// Acts on the latest reading, unless it is the one that was `handled` last. It runs between backups, which need pgBackRest's lock.
+    /// Expires backups, and acts on the latest reading unless it was already `handled`. Runs between backups, which need pgBackRest's lock.
     pub(super) async fn tend_repository(&self, handled: &mut Option<Arc<Reading>>) {
         let Some((node, repository)) = self.repository() else { return };
         // A restore may be reading a backup that would expire.
@@ -54,28 +54,28 @@ impl Operator {
         let is_new = |reading: &Arc<Reading>| handled.as_ref().is_none_or(|last| !Arc::ptr_eq(last, reading));
         let Some(reading) = self.reading().filter(is_current).filter(is_new) else { return };
         *handled = Some(Arc::clone(&reading));
-        log(self.owe_backup(&reading).await);
+        log(self.schedule_needed_backup(&reading).await);
         log(self.record_state(node, &repository, &reading).await);
     }
 
-    async fn owe_backup(&self, reading: &Reading) -> Result<()> {
+    async fn schedule_needed_backup(&self, reading: &Reading) -> Result<()> {
         let Some(reason) = reading.result.as_ref().ok().and_then(|report| report.needed_backup()) else { return Ok(()) };
         let backups = self.engine.gate.borrow().record.backups.clone();
         // Another tool's backups are not in the catalogue, and the first backup is due anyway.
         if self.host.settings().backup_command.is_some() || backups.last_success.is_none() || backups.owed.is_some() {
             return Ok(());
         }
-        let owe = |Loaded { record, .. }: &mut Loaded| {
+        let mark_due = |Loaded { record, .. }: &mut Loaded| {
             if record.backups.last_success.as_ref().map(|last| last.id) == reading.basis.last_success {
                 record.backups.owe(reason, self.engine.clock.wall());
             }
             Ok(())
         };
-        self.publish_backups(self.write(&self.stop.token(), owe).await?.record.backups);
+        self.publish_backups(self.write(&self.stop.token(), mark_due).await?.record.backups);
         Ok(())
     }
 
-    /// Records damage, and a longer retention. The store may be lost before the next backup.
+    /// Records damaged backups and a longer retention in the repository. The store may be lost before the next backup.
     async fn record_state(&self, node: &Node, repository: &Repository, reading: &Reading) -> Result<()> {
         let (Ok(report), Some((newest, recorded))) = (&reading.result, &reading.record) else { return Ok(()) };
         let tool = node.pgbackrest(repository).await?;
@@ -88,7 +88,8 @@ impl Operator {
         Ok(())
     }
 
-    /// A failed expiry is no failed backup: keys that may not delete must not cause one backup after the other.
+    /// Expires backups, and records the error separately. A failed expiry does not count as a failed backup: otherwise, credentials without
+    /// permission to delete would cause an endless series of backups.
     async fn expire_and_report(&self, node: &Node, repository: &Repository) -> Result<()> {
         let error = async { self.expire(node, &node.pgbackrest(repository).await?).await }.await.err().map(|error| format!("{error:#}"));
         self.outdate_reading();
@@ -110,7 +111,7 @@ impl Operator {
         let Survey { report, .. } = self.survey(node, tool, Some(&node.wal_position().await?)).await?;
         let Some(expiry) = report.expiry.filter(|expiry| expiry.days.is_some() && expiry.former_days.is_none()) else { return Ok(()) };
         let deletions = expiry.deletions();
-        // Only a deletion frees WAL, so a former failure is the only other reason to continue.
+        // Only a deletion frees WAL, so the only other reason to continue is to retry a failed expiry.
         if deletions.is_empty() && self.engine.gate.borrow().record.backups.expiry_error.is_none() {
             return Ok(());
         }
@@ -128,7 +129,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Accepts the `confirmed` expiry, with its shorter retention and its last sound backup. The primary then deletes the backups.
+    /// Accepts the `confirmed` expiry: records its shorter retention and releases its last sound backup. The primary then runs the expiry.
     #[doc(hidden)]
     pub async fn confirm_expiry(&self, confirmed: Expiry) -> Result<(), Refusal> {
         self.record_confirmation(confirmed).await.map_err(|error| Refusal::Conflict(format!("{error:#}")))
@@ -164,8 +165,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Tells the primary about a retention among this node's own options that is longer than the cluster's. Earlier releases kept the
-    /// retention there, and the operator may still rely on it.
+    /// Publishes the retention from this node's own pgBackRest options to the primary, if it is longer than the cluster's. Earlier releases
+    /// kept the retention in those options, and the operator may still rely on it.
     pub(super) async fn publish_own_retention(&self) -> Result<()> {
         let own = self.repository().and_then(|(_, repository)| repository.own_retention());
         let known = self.retention();

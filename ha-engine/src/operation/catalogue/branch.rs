@@ -10,7 +10,7 @@ use super::{Catalogue, File, Set, System};
 use crate::postgres::timeline::lineage::Lineage;
 use crate::types::operation::request::RecoveryTarget;
 
-/// What a recovery along one timeline can read.
+/// The backups and WAL segments that a recovery along one timeline can read.
 #[derive(Clone, Debug)]
 pub(in crate::operation) struct Branch<'a> {
     pub(in crate::operation) catalogue: &'a Catalogue,
@@ -23,12 +23,12 @@ pub(in crate::operation) struct Branch<'a> {
 }
 
 impl<'a> Branch<'a> {
-    /// The branch of `timeline`, as the archive's history file describes it.
+    /// Builds the branch of `timeline` from the archive's history file.
     pub(in crate::operation) fn of(catalogue: &'a Catalogue, system: &'a System, timeline: u32) -> Self {
         Self::with_history(catalogue, system, timeline, system.histories.get(&timeline).map(|it| it.lines.clone()).unwrap_or_default())
     }
 
-    /// The branch of a server, whose history file the archive may not have yet.
+    /// Builds the branch from a server's own history, which may not be archived yet.
     pub(in crate::operation) fn with_history(catalogue: &'a Catalogue, system: &'a System, timeline: u32, lines: Vec<HistoryLine>) -> Self {
         let lineage = Lineage::new(Timeline(timeline), &lines);
         let mut branch = Self { catalogue, system, timeline, lines, lineage, wal: BTreeMap::new() };
@@ -38,7 +38,7 @@ impl<'a> Branch<'a> {
         branch
     }
 
-    /// Whether the archive's `timeline` is one of this history. A copy of the cluster may have used the same ID for another one.
+    /// Whether the archive's `timeline` is part of this history. A copy of the cluster may have used the same ID for a different timeline.
     pub(super) fn follows(&self, timeline: u32) -> bool {
         if self.lineage.begin(timeline).is_none() {
             return false;
@@ -48,12 +48,12 @@ impl<'a> Branch<'a> {
         archived.lines.iter().zip(&self.lines).all(is_same)
     }
 
-    /// Where this history leaves `timeline`.
+    /// Returns the position at which this history leaves `timeline`.
     pub(super) fn end_of(&self, timeline: u32) -> Option<Lsn> {
         self.lines.iter().find(|line| line.timeline == timeline).map(|line| line.lsn)
     }
 
-    /// The timelines of this history, oldest first.
+    /// Returns the timelines of this history, oldest first.
     pub(super) fn timelines(&self) -> impl Iterator<Item = u32> {
         self.lineage.timelines().iter().map(|(timeline, _)| *timeline)
     }
@@ -70,30 +70,31 @@ impl<'a> Branch<'a> {
         self.system.numbers.contains(&backup.system) && self.follows(backup.timeline) && self.lineage.contains(backup.timeline, backup.stop)
     }
 
-    /// The backups of this history whose own WAL is archived, oldest first.
+    /// Returns the backups of this history whose own WAL is archived, oldest first.
     pub(in crate::operation) fn backups(&self) -> impl DoubleEndedIterator<Item = &'a Set> {
         self.catalogue.backups.iter().filter(move |backup| self.holds(backup) && self.has_wal_of(backup))
     }
 
-    /// If a later timeline begins in a segment and is not archived yet, PostgreSQL reads the earlier timeline's copy.
+    /// Whether the WAL that was written during `backup` is archived. If a later timeline begins in a segment and is not archived yet,
+    /// PostgreSQL reads the earlier timeline's copy.
     pub(super) fn has_wal_of(&self, backup: &Set) -> bool {
         let segments = self.system.segments;
         let mut numbers = segments.number(backup.start)..=segments.number(Lsn(backup.stop.0.saturating_sub(1)));
         numbers.all(|number| self.wal.contains_key(&number) || self.system.wal.contains_key(&(backup.timeline, number)))
     }
 
-    /// The number of the first segment that a replay of `backup` does not find.
+    /// Returns the number of the first segment that is missing when `backup` is replayed.
     pub(in crate::operation) fn reach(&self, backup: &Set) -> u64 {
         let first = self.system.segments.number(backup.start);
         let consecutive = self.wal.range(first..).zip(first..).take_while(|((found, _), expected)| *found == expected);
         first + consecutive.count() as u64
     }
 
-    /// The first gap after `backup`. Segments before `archived_until` count as missing even if no later one is archived.
+    /// Returns the first gap after `backup`. Segments before `archived_until` count as missing even if no later segment is archived.
     pub(in crate::operation) fn gap_after(&self, backup: &Set, archived_until: Option<u64>) -> Option<Range<u64>> {
         let missing = self.reach(backup);
         let next = self.wal.range(missing..).next().map(|(number, _)| *number);
-        // With a running archiver, a later segment may only have overtaken an earlier one.
+        // While the archiver is running, a later segment may simply have been archived before an earlier one.
         let end = match archived_until {
             Some(until) => next.map_or(until, |next| next.min(until)),
             None => next?,
@@ -101,27 +102,27 @@ impl<'a> Branch<'a> {
         Some(missing..end).filter(|gap| !gap.is_empty())
     }
 
-    /// The Unix time at which the last segment that `backup` reaches was archived.
+    /// Returns the Unix time at which the last segment that `backup` reaches was archived.
     pub(super) fn reached_at(&self, backup: &Set) -> i64 {
         let last = self.reach(backup).checked_sub(1).and_then(|number| self.wal.get(&number));
         last.map_or(backup.stopped_at, |file| file.archived_at.max(backup.stopped_at))
     }
 
-    /// The bytes of the segments between two positions.
+    /// Returns the total size of the archived segments between two positions.
     pub(super) fn wal_bytes(&self, from: Lsn, to: Lsn) -> u64 {
         let numbers = self.system.segments.number(from)..self.system.segments.number(to.max(from));
         self.wal.range(numbers).map(|(_, file)| file.bytes).sum()
     }
 
-    /// Where a replay of `backup` must stop, if the archive has only an abandoned timeline's copy of the next segment. PostgreSQL would
-    /// continue on that timeline.
+    /// Returns the switch point at which a replay of `backup` must stop, if the archive has only an abandoned timeline's copy of the next
+    /// segment. PostgreSQL would otherwise continue on that timeline.
     pub(in crate::operation) fn turn_after(&self, backup: &Set) -> Option<Lsn> {
         let next = self.reach(backup);
-        let turn = self.lines.iter().find(|line| self.system.segments.number(line.lsn) == next)?;
-        self.system.wal.contains_key(&(turn.timeline, next)).then_some(turn.lsn)
+        let switch = self.lines.iter().find(|line| self.system.segments.number(line.lsn) == next)?;
+        self.system.wal.contains_key(&(switch.timeline, next)).then_some(switch.lsn)
     }
 
-    /// The backups from which a replay gets as close to `target` as from any other, best first.
+    /// Returns the backups whose replay gets closest to `target`, best first.
     pub(in crate::operation) fn candidates(&self, target: Option<&RecoveryTarget>) -> Vec<&'a Set> {
         let second = target.and_then(RecoveryTarget::instant).map(jiff::Timestamp::as_second);
         let position: Option<Lsn> = match target {
@@ -133,7 +134,7 @@ impl<'a> Branch<'a> {
         let mut candidates = Vec::from_iter(self.backups().filter(precedes_target));
         let Some(reach) = candidates.last().map(|newest| self.reach(newest)) else { return Vec::new() };
         candidates.retain(|backup| self.reach(backup) == reach);
-        // The catalogue has whole seconds, so such a backup may have ended just after the target.
+        // The catalogue's times are whole seconds, so a backup from the target's second may have ended just after the target.
         let may_be_late = |backup: &Set| Some(backup.stopped_at) == second;
         candidates.sort_by_key(|backup| (backup.is_damaged(), backup.has_page_errors, may_be_late(backup), Reverse(backup.stopped_at)));
         candidates

@@ -7,29 +7,29 @@ use super::{Catalogue, Set, annotation};
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// The cluster's side of the decision.
+/// The cluster's inputs to the expiry decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::operation) struct Retention {
     /// `quorate.backup_retention_days`, if it is valid.
     pub(in crate::operation) days: Option<u32>,
-    /// The longest that a member has had among its own options.
+    /// The longest retention that any member has had in its own pgBackRest options.
     pub(in crate::operation) of_members: Option<u32>,
-    /// A Unix time.
+    /// The current Unix time.
     pub(in crate::operation) now: i64,
 }
 
-/// What the retention allows to delete, and what prevents that.
+/// The backups that are outside the retention, and any conditions that prevent their deletion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct Expiry {
-    /// Without a valid value, nothing expires.
+    /// The retention in days. Without a valid value, nothing expires.
     pub days: Option<u32>,
     /// The longer retention that was in effect. Nothing expires until an operator confirms the shorter one.
     pub former_days: Option<u32>,
     /// The labels of the backups outside the retention, oldest first.
     pub outdated: Vec<String>,
-    /// The one among them that stays.
+    /// The outdated backup that is kept because all later backups have damaged pages.
     pub last_sound: Option<LastSound>,
 }
 
@@ -39,12 +39,12 @@ pub struct Expiry {
 #[doc(hidden)]
 pub struct LastSound {
     pub label: String,
-    /// The space that it and its WAL take beyond the retention.
+    /// The additional space that this backup and its WAL occupy beyond the retention.
     pub bytes: u64,
 }
 
 impl Expiry {
-    /// The full backups that may be deleted now, each with those that depend on it, oldest first.
+    /// Returns the full backups that may be deleted, oldest first. Deleting one also deletes the backups that depend on it.
     pub(in crate::operation) fn deletions(&self) -> Vec<&str> {
         if self.days.is_none() || self.former_days.is_some() {
             return Vec::new();
@@ -55,12 +55,12 @@ impl Expiry {
 }
 
 impl Catalogue {
-    /// The retention that the repository records, in days.
+    /// Returns the retention that is recorded in the repository, in days.
     pub(in crate::operation) fn recorded_retention(&self) -> Option<u32> {
         self.backups.iter().rev().find_map(|backup| backup.annotations.get(annotation::RETENTION)?.parse().ok())
     }
 
-    /// The shortest retention that can have been in effect. A repository without a record shows it by the backups that it still has.
+    /// Returns the shortest retention that can have been in effect. If none is recorded, it is inferred from the remaining backups.
     pub(in crate::operation) fn former_retention(&self) -> Option<u32> {
         let implied = || {
             // pgBackRest deletes the oldest full backup once the next one is as old as the retention.
@@ -72,7 +72,7 @@ impl Catalogue {
 }
 
 impl<'a> Branch<'a> {
-    /// The expiry for a cluster on this timeline.
+    /// Computes the expiry for a cluster on this timeline.
     pub(in crate::operation) fn expiry(&self, retention: Retention) -> Expiry {
         let Some(days) = retention.days else { return Expiry::default() };
         let former_days = self.catalogue.former_retention().max(retention.of_members).filter(|former| *former > days);
@@ -96,7 +96,7 @@ impl<'a> Branch<'a> {
         expiry
     }
 
-    /// The backups of this history and of earlier major versions, except damaged ones, oldest first.
+    /// Returns the undamaged backups of this history and of earlier major versions, oldest first.
     fn restorable(&self) -> Vec<&'a Set> {
         let mut all = Vec::from_iter(self.backups());
         for system in self.catalogue.systems.iter().filter(|system| system.major < self.system.major) {
@@ -110,14 +110,14 @@ impl<'a> Branch<'a> {
 }
 
 impl Catalogue {
-    /// The number of full backups, unless the stanza has backups that the catalogue omits.
+    /// Returns the number of full backups, or `None` if there are none or the stanza has backups that the catalogue omits.
     pub(in crate::operation) fn full_count(&self) -> Option<usize> {
         let count = self.backups.iter().filter(|backup| backup.is_full()).count();
         (count > 0 && !self.has_offline_backups).then_some(count)
     }
 
-    /// Whether pgBackRest can expire WAL without harm. In each of its archive directories, it deletes every segment whose name sorts before
-    /// the oldest backup's first one, and it deletes a directory that has no backup.
+    /// Whether pgBackRest can safely expire WAL. In each archive directory, it deletes every segment whose name sorts before the oldest
+    /// backup's first segment. It also deletes any directory that has no backup.
     pub(in crate::operation) fn may_expire_wal(&self) -> bool {
         self.systems.iter().all(|system| {
             let Some(oldest) = self.backups_of(system).min_by_key(|backup| &backup.label) else { return true };

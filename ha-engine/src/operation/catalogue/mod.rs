@@ -1,12 +1,12 @@
-//! What a pgBackRest repository holds, and what follows from that. Pure.
+//! A model of the content of a pgBackRest repository, and the decisions that are based on it. Performs no I/O.
 //!
-//! | Module | Question |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `parse` | What do `pgbackrest info` and `repo-ls` report? |
-//! | `branch` | Which backups and segments belong to a timeline's history, and which reach a target? |
-//! | `rivals` | Which timeline does a recovery follow, if another cluster has archived here too? |
-//! | `expiry` | Which backups may be deleted? |
-//! | `report` | What do `check` and `quoratectl backup --list` show? |
+//! | `parse` | Parses the output of `pgbackrest info` and `repo-ls`. |
+//! | `branch` | Finds the backups and segments in a timeline's history, and the backups that reach a target. |
+//! | `rivals` | Chooses the timeline of a recovery if another cluster has archived into the same repository. |
+//! | `expiry` | Decides which backups may be deleted. |
+//! | `report` | Builds the summary that `check` and `quoratectl backup --list` show. |
 
 pub(super) mod branch;
 pub(super) mod expiry;
@@ -24,15 +24,15 @@ use jiff::Timestamp;
 
 use crate::postgres::datadir::wal::Segments;
 
-/// The annotations in which the agents record their state with a backup. They are part of the repository's format.
+/// The backup annotations in which the agents record their state. They are part of the repository's format.
 pub(super) mod annotation {
-    /// The retention in days. The newest backup that has one is authoritative.
+    /// The retention in days. The value on the newest backup that has this annotation is authoritative.
     pub(in crate::operation) const RETENTION: &str = "quorate-retention-days";
-    /// A restore has found that its files are damaged.
+    /// A restore has found that the backup's files are damaged.
     pub(in crate::operation) const DAMAGED: &str = "quorate-damaged";
-    /// An operator lets it expire, although all later backups have damaged pages.
+    /// An operator has allowed the backup to expire, although all later backups have damaged pages.
     pub(in crate::operation) const RELEASED: &str = "quorate-released";
-    /// Its timeline was the cluster's own, whatever else the repository had then.
+    /// The backup's timeline was the cluster's own, regardless of any other timelines in the repository at that time.
     pub(in crate::operation) const CURRENT: &str = "quorate-current";
     pub(in crate::operation) const SEGMENT_SIZE: &str = "quorate-wal-segment-size";
 
@@ -43,9 +43,9 @@ pub(super) mod annotation {
 /// The content of one stanza.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Catalogue {
-    /// The last one is the stanza's current one. There is none if the stanza does not exist.
+    /// The database systems. The last one is the stanza's current system. Empty if the stanza does not exist.
     pub(super) systems: Vec<System>,
-    /// Oldest first.
+    /// The backups, oldest first.
     pub(super) backups: Vec<Set>,
     /// Whether the stanza also has backups of a stopped server, which the agent neither restores nor expires.
     pub(super) has_offline_backups: bool,
@@ -58,7 +58,7 @@ pub(crate) struct Catalogue {
 pub(super) struct System {
     pub(super) id: u64,
     pub(super) major: u32,
-    /// pgBackRest's numbers for it. It gets another one when an upgrade is taken back.
+    /// pgBackRest's numbers for this system. It gets another number when an upgrade is reverted.
     pub(super) numbers: Vec<u32>,
     pub(super) segments: Segments,
     /// The archived segments, by timeline and number.
@@ -68,7 +68,7 @@ pub(super) struct System {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct File {
-    /// A Unix time, by the repository's clock.
+    /// The Unix time at which the file was archived, by the repository's clock.
     pub(super) archived_at: i64,
     pub(super) bytes: u64,
 }
@@ -76,11 +76,11 @@ pub(super) struct File {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct History {
     pub(super) archived_at: i64,
-    /// Empty in the placeholder of a skipped timeline ID.
+    /// The lines of the history file. Empty in the placeholder for a skipped timeline ID.
     pub(super) lines: Vec<HistoryLine>,
 }
 
-/// One backup.
+/// One backup, which pgBackRest calls a backup set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Set {
     pub(super) label: String,
@@ -91,7 +91,7 @@ pub(super) struct Set {
     pub(super) timeline: u32,
     pub(super) start: Lsn,
     pub(super) stop: Lsn,
-    /// Unix times.
+    /// The Unix times of the backup's start and end.
     pub(super) started_at: i64,
     pub(super) stopped_at: i64,
     pub(super) database_bytes: u64,
@@ -101,7 +101,7 @@ pub(super) struct Set {
 }
 
 impl Set {
-    /// The label of the full backup that it needs, which may be itself.
+    /// Returns the label of the full backup that this backup depends on. For a full backup, that is its own label.
     pub(super) fn base(&self) -> &str {
         self.label.split('_').next().unwrap_or_default()
     }
@@ -140,7 +140,7 @@ impl Catalogue {
         self.backups.iter().find(|backup| backup.label == label)
     }
 
-    /// The system that the cluster ran at the `time`, or else last.
+    /// Returns the system that the cluster ran at `time`, or the most recent system if `time` is `None`.
     pub(super) fn system_at(&self, time: Option<Timestamp>) -> Result<&System> {
         let Some(first) = self.backups.first() else { bail!("the repository has no backup") };
         let is_in_time = |backup: &&Set| time.is_none_or(|time| backup.stopped_at <= time.as_second());
@@ -162,18 +162,18 @@ impl Catalogue {
         Ok(system)
     }
 
-    /// The system that has replaced `system` for good, and the Unix time of that upgrade.
+    /// Returns the system that has permanently replaced `system`, and the Unix time of that upgrade.
     pub(super) fn upgrade_of(&self, system: &System) -> Option<(&System, i64)> {
         let position = self.systems.iter().position(|other| other.id == system.id)?;
         let next = self.systems.get(position + 1)?;
         let switched_at = self.switched_at.filter(|_| position + 2 == self.systems.len());
-        // A cluster that has gone back to its former version has older files of that version.
+        // If the cluster has gone back to its former version, that version also has files from before the upgrade.
         let began = self.activity(system).min();
         let first_of_next = self.activity(next).filter(|time| Some(*time) > began).min();
         Some((next, switched_at.into_iter().chain(first_of_next).min()?))
     }
 
-    /// The Unix times at which `system` has archived a segment or begun a backup.
+    /// Returns the Unix times at which `system` has archived a segment or begun a backup.
     fn activity(&self, system: &System) -> impl Iterator<Item = i64> {
         let backups = self.backups.iter().filter(|backup| system.numbers.contains(&backup.system));
         system.wal.values().map(|file| file.archived_at).chain(backups.map(|backup| backup.started_at))
@@ -181,19 +181,19 @@ impl Catalogue {
 }
 
 impl System {
-    /// The timelines that the archive knows of, without placeholders, in ascending order.
+    /// Returns the timelines in the archive in ascending order, without placeholders.
     pub(super) fn timelines(&self) -> Vec<u32> {
         let real = self.histories.iter().filter(|(_, history)| !history.lines.is_empty()).map(|(timeline, _)| *timeline);
         std::collections::BTreeSet::from_iter(self.wal.keys().map(|(timeline, _)| *timeline).chain(real)).into_iter().collect()
     }
 
-    /// The highest timeline ID that a new timeline must not have.
+    /// Returns the highest timeline ID in use, including placeholders. A new timeline needs a higher ID.
     pub(super) fn last_used_timeline(&self) -> u32 {
         self.timelines().into_iter().chain(self.histories.keys().copied()).max().unwrap_or(1)
     }
 }
 
-/// A Unix time as a target that `--to-time` accepts.
+/// Formats a Unix time in a form that `--to-time` accepts.
 pub(super) fn utc(seconds: i64) -> String {
     Timestamp::from_second(seconds).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }

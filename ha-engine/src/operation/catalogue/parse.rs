@@ -1,4 +1,4 @@
-//! Reads the JSON of `pgbackrest info` and `pgbackrest repo-ls`. Both commands succeed even if the repository is unusable.
+//! Parses the JSON output of `pgbackrest info` and `pgbackrest repo-ls`. Both commands succeed even if the repository is unusable.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ struct Backup {
     info: Sizes,
     error: Option<bool>,
     annotation: Option<BTreeMap<String, String>>,
-    /// These two come only with `--set`.
+    /// The files with page errors. This field and `tablespace` are present only with `--set`.
     #[serde(rename = "error-list")]
     error_list: Option<Vec<String>>,
     tablespace: Option<Vec<Tablespace>>,
@@ -85,7 +85,7 @@ struct Tablespace {
     destination: String,
 }
 
-/// What `info --set` adds for one backup.
+/// The additional information that `info --set` returns for one backup.
 #[derive(Debug)]
 pub(in crate::operation) struct Details {
     /// The files with damaged pages.
@@ -108,7 +108,7 @@ struct Entry {
 
 impl Info {
     pub(in crate::operation) fn parse(json: &str) -> Result<Self> {
-        // The message about a file that cannot be decrypted quotes its bytes.
+        // The error message for a file that cannot be decrypted quotes the file's raw bytes.
         let json = json.replace(char::is_control, " ");
         let stanzas: Vec<Stanza> = serde_json::from_str(&json).context("cannot read the output of `pgbackrest info`")?;
         let stanza = stanzas.into_iter().next().context("`pgbackrest info` lists no stanza")?;
@@ -118,7 +118,7 @@ impl Info {
         if ["FormatError", "CryptoError"].iter().any(|kind| status.message.contains(kind)) {
             bail!("its catalogue cannot be decoded: the encryption key is wrong or missing, or backup.info is damaged");
         }
-        // The later lines quote the request.
+        // The remaining lines quote the HTTP request, so omit them.
         let mut lines = status.message.lines().take_while(|line| !line.starts_with("***"));
         bail!("{}", [lines.next(), lines.next()].into_iter().flatten().collect::<Vec<_>>().join(" "))
     }
@@ -133,7 +133,7 @@ impl Info {
         Some(Details { damaged_files: backup.error_list.unwrap_or_default(), tablespaces })
     }
 
-    /// `histories` has the text of each of the listing's [history files](Listing::history_files).
+    /// Builds the catalogue. `histories` holds the text of each of the listing's [history files](Listing::history_files).
     pub(in crate::operation) fn with_archive(self, listing: &Listing, histories: &BTreeMap<String, String>) -> Catalogue {
         let mut catalogue = Catalogue { switched_at: listing.0.get("archive.info").and_then(|entry| entry.time), ..Catalogue::default() };
         let mut databases = Vec::from_iter(&self.0.db);
@@ -170,7 +170,7 @@ impl Info {
     }
 }
 
-/// pgBackRest does not report the size. It follows from the names of the segments in which the backups begin and end.
+/// Returns the WAL segment size, which pgBackRest does not report. Without an annotation, it is inferred from the backups' first segments.
 fn segment_size(backups: &[&Backup]) -> Segments {
     let annotated = |backup: &&Backup| Segments::of_size(backup.annotation.as_ref()?.get(annotation::SEGMENT_SIZE)?.parse().ok()?);
     let starts = Vec::from_iter(backups.iter().filter_map(|backup| Some((backup.archive.start.as_ref()?, backup.positions()?.0))));
@@ -185,7 +185,7 @@ impl Backup {
         Some((span.start.parse().ok()?, span.stop.parse().ok()?))
     }
 
-    /// `None` for the backup of a stopped server, which has no place in the archive.
+    /// Returns `None` for the backup of a stopped server, which has no position in the archive.
     fn into_set(self, segments: Segments) -> Option<Set> {
         let (timeline, first) = segments.parse(self.archive.start.as_ref()?)?;
         let (_, last) = segments.parse(self.archive.stop.as_ref()?)?;
@@ -212,7 +212,7 @@ impl Listing {
         serde_json::from_str(json).context("cannot read the output of `pgbackrest repo-ls`")
     }
 
-    /// The path and the Unix time of each history file.
+    /// Returns the path and the Unix time of each history file.
     pub(in crate::operation) fn history_files(&self) -> impl Iterator<Item = (&String, i64)> {
         self.0.iter().filter(|(path, _)| path.ends_with(".history")).map(|(path, entry)| (path, entry.time.unwrap_or_default()))
     }
@@ -224,7 +224,7 @@ impl Listing {
             if let Some((timeline, text)) = timeline_of(name).zip(histories.get(path)) {
                 system.histories.entry(timeline).or_insert_with(|| History { archived_at, lines: history::parse(text) });
             }
-            // A segment has its checksum after a hyphen. An interrupted upload leaves a temporary file.
+            // A segment's file name has its checksum after a hyphen. An interrupted upload leaves a temporary file.
             let segment = name.split_once('-').filter(|_| !name.ends_with(".tmp")).and_then(|(name, _)| system.segments.parse(name));
             if let Some((segment, bytes)) = segment.zip(entry.size.filter(|bytes| *bytes > 0)) {
                 system.wal.insert(segment, File { archived_at, bytes });

@@ -1,4 +1,4 @@
-//! The summary of a repository that the agent keeps, and that its clients receive.
+//! The summary of a repository, which the agent caches and sends to its clients.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use super::rivals::Ambiguous;
 use super::{Catalogue, Set};
 use crate::types::backup::BackupReason;
 
-/// What a node has read in the repository.
+/// A summary of the repository, as one node has read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -17,20 +17,20 @@ pub struct RepositoryReport {
     /// The directory or URL.
     pub repository: String,
     pub has_stanza: bool,
-    /// Oldest first.
+    /// The backups, oldest first.
     pub backups: Vec<ListedBackup>,
-    /// The spans of time that can be restored, oldest first.
+    /// The time ranges that can be restored, oldest first.
     pub windows: Vec<Window>,
-    /// The size of the backups and the archive.
+    /// The total size of the backups and the archive.
     pub bytes: u64,
-    /// The first and the last segment of a gap after the newest backup. Only the primary reports this and the following.
+    /// The first and the last segment of a gap after the newest backup. Only the primary sets this field and the following ones.
     pub gap: Option<(String, String)>,
-    /// Why a recovery would not follow the primary's timeline.
+    /// The reason why a recovery would not follow the primary's timeline.
     pub wrong_timeline: Option<String>,
     /// Another cluster's timeline, which is higher than the primary's.
     pub foreign_timeline: Option<u32>,
     pub expiry: Option<Expiry>,
-    /// Why a restore would not fit beside the data.
+    /// The reason why a restored copy would not fit next to the current data.
     pub lack_of_space: Option<String>,
 }
 
@@ -53,7 +53,7 @@ pub struct ListedBackup {
     pub state: BackupState,
 }
 
-/// Whether a backup restores.
+/// Whether a backup can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -64,29 +64,29 @@ pub enum BackupState {
     PageErrors,
     /// A restore could not read its files.
     Damaged,
-    /// The archive lacks the WAL that was written during it.
+    /// The archive lacks the WAL that was written during the backup.
     LacksWal,
-    /// It is on a timeline that a restore has left, or on another cluster's.
+    /// The backup is on a timeline that a restore has abandoned, or on another cluster's timeline.
     OtherTimeline,
 }
 
-/// A span of time that can be restored.
+/// A time range that can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct Window {
-    /// The end of its first backup.
+    /// The time at which the window's first backup ended.
     pub from_ms: i64,
-    /// When its last segment was archived.
+    /// The time at which the window's last segment was archived.
     pub to_ms: i64,
     /// PostgreSQL's major version.
     pub version: u32,
 }
 
-/// What only the primary knows.
+/// The inputs to the report that only the primary has.
 #[derive(Clone, Debug)]
 pub(in crate::operation) struct Primary {
-    /// The number of the first segment that it may not have archived yet.
+    /// The number of the first segment that the primary may not have archived yet.
     pub(in crate::operation) archived_until: u64,
     /// The timeline that a recovery would follow.
     pub(in crate::operation) latest: Result<u32, Ambiguous>,
@@ -94,7 +94,7 @@ pub(in crate::operation) struct Primary {
 }
 
 impl RepositoryReport {
-    /// The report on `catalogue`, for a cluster on the `own` branch.
+    /// Builds the report on `catalogue`, for a cluster on the `own` branch.
     pub(in crate::operation) fn of(catalogue: &Catalogue, own: Option<&Branch<'_>>) -> Self {
         let mut report = Self { has_stanza: !catalogue.systems.is_empty(), ..Self::default() };
         for system in &catalogue.systems {
@@ -110,7 +110,7 @@ impl RepositoryReport {
         report
     }
 
-    /// Adds what the `primary` on the `own` branch can judge.
+    /// Adds the findings that need the state of the `primary` on the `own` branch: gaps, timeline conflicts and the expiry.
     pub(in crate::operation) fn judge(&mut self, own: &Branch<'_>, primary: &Primary) {
         let gap = own.backups().next_back().and_then(|newest| own.gap_after(newest, Some(primary.archived_until)));
         self.gap = gap.map(|gap| (own.name_of(gap.start), own.name_of(gap.end - 1)));
@@ -121,18 +121,18 @@ impl RepositoryReport {
             Ok(latest) if *latest <= own.timeline => None,
             Ok(latest) => Some(format!("another cluster has archived timeline {latest}, and this one is on timeline {}", own.timeline)),
         };
-        // Each cluster would delete what the other one needs.
+        // Expire nothing in a shared repository: each cluster would delete backups that the other one needs.
         if self.wrong_timeline.is_none() {
             self.expiry = Some(own.expiry(primary.retention));
         }
     }
 
-    /// The newest backup on the cluster's timelines.
+    /// Returns the newest backup on the cluster's timelines.
     pub fn newest(&self) -> Option<&ListedBackup> {
         self.backups.iter().rfind(|backup| backup.state != BackupState::OtherTimeline)
     }
 
-    /// Why the repository needs a backup before the next scheduled one.
+    /// Returns the reason why the repository needs a backup before the next scheduled one, if it does.
     pub(in crate::operation) fn needed_backup(&self) -> Option<BackupReason> {
         let restores = self.newest().is_some_and(|newest| matches!(newest.state, BackupState::Ok | BackupState::PageErrors));
         if !restores {
@@ -165,7 +165,7 @@ impl ListedBackup {
     }
 }
 
-/// One window for each run of segments that has a backup.
+/// Returns one window for each contiguous run of segments that has a backup.
 fn windows(branch: &Branch<'_>) -> Vec<Window> {
     let mut windows = Vec::new();
     let mut reached = 0;

@@ -1,28 +1,30 @@
 //! Chooses the timeline of a recovery.
 //!
-//! PostgreSQL follows the highest timeline, and so would follow a restored copy that has archived into the same stanza. One cluster never
-//! commits on two timelines at once. If a lower timeline has done that, the repository holds two clusters, and an operator must choose.
+//! PostgreSQL follows the highest timeline, so it would follow a restored copy that has archived into the same stanza. One cluster never
+//! commits on two timelines at once. So if a lower timeline has commits from after a higher one began, the repository holds two clusters,
+//! and an operator must choose between them.
 
 use std::collections::BTreeMap;
 
 use super::branch::Branch;
 use super::{Catalogue, Set, System, annotation, utc};
 
-/// How many of a timeline's last segments are searched for a commit.
-const MOST_SEGMENTS: usize = 16;
+/// The number of segments at the end of a timeline that are searched for a commit.
+const MAX_SEARCHED_SEGMENTS: usize = 16;
 
-/// A timeline that has received WAL after the highest one had left it. A former primary that returns does that too.
+/// A timeline that has received WAL after the highest timeline branched off. This also happens when a former primary rejoins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::operation) struct Suspect {
     pub(in crate::operation) timeline: u32,
-    /// The names of its last segments, newest first.
+    /// The names of the timeline's last segments, newest first.
     pub(in crate::operation) segments: Vec<String>,
 }
 
 impl Suspect {
-    /// The Unix time to assume for its last commit, if its segments have none. A bulk load can hide that commit from the search.
+    /// Returns the Unix time to assume for the last commit, if the searched segments contain none. A bulk load can push that commit out of
+    /// the searched range.
     pub(in crate::operation) fn assumed_commit(&self) -> Option<i64> {
-        (self.segments.len() == MOST_SEGMENTS).then_some(i64::MAX)
+        (self.segments.len() == MAX_SEARCHED_SEGMENTS).then_some(i64::MAX)
     }
 }
 
@@ -41,14 +43,14 @@ impl Ambiguous {
 }
 
 impl Catalogue {
-    /// The timelines whose last commit [`Catalogue::latest_timeline`] needs.
+    /// Returns the timelines for which [`Catalogue::latest_timeline`] needs the time of the last commit.
     pub(in crate::operation) fn suspects(&self, system: &System) -> Vec<Suspect> {
         let highest = self.highest(system);
         let mut suspects = Vec::new();
         for timeline in system.timelines() {
             let Some(left_at) = highest.left_at(timeline) else { continue };
             let late = highest.foreign_segments(timeline).rev().filter(|(_, archived_at)| *archived_at > left_at);
-            let segments = Vec::from_iter(late.take(MOST_SEGMENTS).map(|(number, _)| system.segments.name(timeline, number)));
+            let segments = Vec::from_iter(late.take(MAX_SEARCHED_SEGMENTS).map(|(number, _)| system.segments.name(timeline, number)));
             if !segments.is_empty() {
                 suspects.push(Suspect { timeline, segments });
             }
@@ -56,28 +58,28 @@ impl Catalogue {
         suspects
     }
 
-    /// The timeline on which the cluster was last.
+    /// Returns the timeline on which the cluster last ran.
     pub(in crate::operation) fn latest_timeline(&self, system: &System, last_commits: &LastCommits) -> Result<u32, Ambiguous> {
         let highest = self.highest(system);
-        let is_rival = |timeline: &u32| {
+        let is_conflicting = |timeline: &u32| {
             let Some(left_at) = highest.left_at(*timeline) else { return false };
             let is_later_backup = |backup: &Set| backup.timeline == *timeline && !highest.holds(backup) && backup.started_at > left_at;
             last_commits.get(timeline).is_some_and(|commit| *commit > left_at) || self.backups_of(system).any(is_later_backup)
         };
-        let mut contenders = Vec::from_iter(system.timelines().into_iter().filter(is_rival));
-        if contenders.is_empty() {
+        let mut conflicting = Vec::from_iter(system.timelines().into_iter().filter(is_conflicting));
+        if conflicting.is_empty() {
             return Ok(highest.timeline);
         }
-        contenders.push(highest.timeline);
-        if let Some(confirmed) = contenders.iter().rfind(|timeline| Branch::of(self, system, **timeline).is_confirmed(&contenders)) {
+        conflicting.push(highest.timeline);
+        if let Some(confirmed) = conflicting.iter().rfind(|timeline| Branch::of(self, system, **timeline).is_confirmed(&conflicting)) {
             return Ok(*confirmed);
         }
         let last_archived = |timeline: u32| system.wal.range((timeline, 0)..=(timeline, u64::MAX)).map(|(_, file)| file.archived_at).max();
         let began = |timeline: u32| system.histories.get(&timeline).map(|history| history.archived_at);
-        Err(Ambiguous(contenders.into_iter().map(|it| (it, last_archived(it).or(began(it)).unwrap_or_default())).collect()))
+        Err(Ambiguous(conflicting.into_iter().map(|it| (it, last_archived(it).or(began(it)).unwrap_or_default())).collect()))
     }
 
-    /// The catalogue as it was before the system with this `id` had a timeline above `limit`.
+    /// Returns the catalogue as it was before the system with this `id` had a timeline above `limit`.
     pub(in crate::operation) fn up_to(&self, id: u64, limit: u32) -> Self {
         let mut earlier = self.clone();
         earlier.backups.retain(|backup| backup.timeline <= limit || self.system_of(backup).is_none_or(|system| system.id != id));
@@ -94,13 +96,13 @@ impl Catalogue {
 }
 
 impl Branch<'_> {
-    /// The Unix time at which this history first had a higher timeline than `timeline`.
+    /// Returns the Unix time at which this history first had a higher timeline than `timeline`.
     fn left_at(&self, timeline: u32) -> Option<i64> {
         let successor = self.timelines().find(|own| *own > timeline)?;
         Some(self.system.histories.get(&successor)?.archived_at)
     }
 
-    /// The segments of `timeline` with WAL outside this history, each with the Unix time at which it was archived.
+    /// Returns the segments of `timeline` with WAL outside this history, each with the Unix time at which it was archived.
     fn foreign_segments(&self, timeline: u32) -> impl DoubleEndedIterator<Item = (u64, i64)> {
         let first = match self.end_of(timeline) {
             _ if !self.follows(timeline) => 0,
@@ -110,11 +112,11 @@ impl Branch<'_> {
         self.system.wal.range((timeline, first)..=(timeline, u64::MAX)).map(|((_, number), file)| (*number, file.archived_at))
     }
 
-    /// Whether a backup marks this history as the cluster's, and none of the other `contenders` has archived since.
-    fn is_confirmed(&self, contenders: &[u32]) -> bool {
+    /// Whether a backup marks this history as the cluster's own, and none of the other `conflicting` timelines has archived since.
+    fn is_confirmed(&self, conflicting: &[u32]) -> bool {
         let is_confirmation = |backup: &&Set| backup.has(annotation::CURRENT) && backup.timeline == self.timeline;
         let Some(confirmation) = self.backups().rfind(is_confirmation) else { return false };
-        let mut others = contenders.iter().flat_map(|timeline| self.foreign_segments(*timeline));
+        let mut others = conflicting.iter().flat_map(|timeline| self.foreign_segments(*timeline));
         others.all(|(_, archived_at)| archived_at <= confirmation.started_at)
     }
 }

@@ -16,9 +16,9 @@ const SEGMENTS: Segments = Segments::USUAL;
 
 /// Builds the catalogue of one system.
 #[derive(Clone, Debug)]
-struct Story(Catalogue);
+struct Fixture(Catalogue);
 
-impl Story {
+impl Fixture {
     fn new() -> Self {
         let system = System { id: 1, major: 18, numbers: vec![1], segments: SEGMENTS, wal: BTreeMap::new(), histories: BTreeMap::new() };
         Self(Catalogue { systems: vec![system], ..Catalogue::default() })
@@ -29,14 +29,14 @@ impl Story {
         self
     }
 
-    /// A `timeline` that leaves timeline 1 in the middle of a segment.
+    /// Adds a `timeline` that branches off timeline 1 in the middle of a segment.
     fn fork(mut self, timeline: u32, segment: u64, archived_at: i64) -> Self {
         let lines = history::parse(&format!("1\t{}\treason\n", Lsn(SEGMENTS.start(segment).0 + 4096)));
         self.0.systems[0].histories.insert(timeline, History { archived_at, lines });
         self
     }
 
-    /// A backup within one segment. The label of a differential one has its base before an underscore.
+    /// Adds a backup within one segment. The label of a differential backup starts with its base and an underscore.
     fn backup(mut self, label: &str, timeline: u32, segment: u64, at: i64) -> Self {
         let start = SEGMENTS.start(segment).0;
         self.0.backups.push(Set {
@@ -79,17 +79,17 @@ impl Story {
     }
 }
 
-/// Full backups on the days 1, 8, 15, 22 and 29, with a recorded retention of 7 days.
-fn month() -> Story {
-    let story = Story::new().wal(1, 1..40, 0);
-    let story = [("a", 1_u8), ("a_1", 2), ("b", 8), ("c", 15), ("d", 22), ("e", 29)]
+/// Returns a catalogue with full backups on days 1, 8, 15, 22 and 29, and a recorded retention of 7 days.
+fn month() -> Fixture {
+    let fixture = Fixture::new().wal(1, 1..40, 0);
+    let fixture = [("a", 1_u8), ("a_1", 2), ("b", 8), ("c", 15), ("d", 22), ("e", 29)]
         .into_iter()
-        .fold(story, |story, (label, day)| story.backup(label, 1, day.into(), i64::from(day) * DAY));
-    story.annotated("e", annotation::RETENTION, "7")
+        .fold(fixture, |fixture, (label, day)| fixture.backup(label, 1, day.into(), i64::from(day) * DAY));
+    fixture.annotated("e", annotation::RETENTION, "7")
 }
 
 #[test]
-fn info_and_listing_become_a_catalogue() {
+fn catalogue_is_built_from_info_and_listing() {
     let backup = json!({
         "label": "20270101-020000F", "type": "full", "database": {"id": 1}, "error": true,
         "archive": {"start": "000000010000000100000002", "stop": "000000010000000100000002"},
@@ -117,7 +117,7 @@ fn info_and_listing_become_a_catalogue() {
 }
 
 #[test]
-fn an_unusable_repository_is_an_error_without_secrets() {
+fn unusable_repository_error_omits_secrets() {
     for (message, expected) in [
         ("[CryptoError] cipher header invalid", "encryption key is wrong"),
         ("[ProtocolError] HTTP request failed with 403\n*** Request Headers ***\nhidden", "403"),
@@ -129,20 +129,21 @@ fn an_unusable_repository_is_an_error_without_secrets() {
 }
 
 #[test]
-fn a_backup_that_a_restore_has_abandoned_is_no_candidate() {
-    let story = Story::new().wal(1, 1..9, 0).backup("early", 1, 2, 100).backup("abandoned", 1, 7, 200).fork(2, 5, 300).wal(2, 5..8, 300);
-    assert_eq!(story.candidates(2, None), ["early"]);
-    assert_eq!(story.candidates(1, None), ["abandoned", "early"]);
-    assert_eq!(story.candidates(1, Some(150)), ["early"]);
-    assert!(story.candidates(1, Some(50)).is_empty());
-    assert!(is_full_due(&story.branch(2), None, Timestamp::from_second(400).unwrap()));
-    assert!(!is_full_due(&story.branch(1), None, Timestamp::from_second(400).unwrap()));
-    assert!(is_full_due(&story.branch(1), None, Timestamp::from_second(7 * DAY).unwrap()));
+fn backup_on_abandoned_timeline_is_not_a_candidate() {
+    let fixture =
+        Fixture::new().wal(1, 1..9, 0).backup("early", 1, 2, 100).backup("abandoned", 1, 7, 200).fork(2, 5, 300).wal(2, 5..8, 300);
+    assert_eq!(fixture.candidates(2, None), ["early"]);
+    assert_eq!(fixture.candidates(1, None), ["abandoned", "early"]);
+    assert_eq!(fixture.candidates(1, Some(150)), ["early"]);
+    assert!(fixture.candidates(1, Some(50)).is_empty());
+    assert!(is_full_due(&fixture.branch(2), None, Timestamp::from_second(400).unwrap()));
+    assert!(!is_full_due(&fixture.branch(1), None, Timestamp::from_second(400).unwrap()));
+    assert!(is_full_due(&fixture.branch(1), None, Timestamp::from_second(7 * DAY).unwrap()));
 }
 
 #[test]
-fn a_fallback_must_reach_as_far_as_the_damaged_backup() {
-    let whole = Story::new().wal(1, 1..9, 0).backup("old", 1, 2, 100).backup("new", 1, 7, 200).annotated("new", annotation::DAMAGED, "y");
+fn fallback_backup_must_reach_as_far_as_damaged_one() {
+    let whole = Fixture::new().wal(1, 1..9, 0).backup("old", 1, 2, 100).backup("new", 1, 7, 200).annotated("new", annotation::DAMAGED, "y");
     assert_eq!(whole.candidates(1, None), ["old", "new"]);
     let mut with_gap = whole;
     with_gap.0.systems[0].wal.remove(&(1, 4));
@@ -151,94 +152,94 @@ fn a_fallback_must_reach_as_far_as_the_damaged_backup() {
 
 proptest! {
     #[test]
-    fn a_gap_of_any_length_is_found(start in 3_u64..600, length in 1_u64..600) {
-        let story = Story::new().wal(1, 1..start, 0).wal(1, start + length..start + length + 2, 0).backup("a", 1, 2, 100);
-        prop_assert_eq!(story.branch(1).gap_after(&story.0.backups[0], None), Some(start..start + length));
+    fn gap_of_any_length_is_detected(start in 3_u64..600, length in 1_u64..600) {
+        let fixture = Fixture::new().wal(1, 1..start, 0).wal(1, start + length..start + length + 2, 0).backup("a", 1, 2, 100);
+        prop_assert_eq!(fixture.branch(1).gap_after(&fixture.0.backups[0], None), Some(start..start + length));
     }
 
-    /// Whatever the retention, some remaining backup still restores the start of the window.
+    /// For any retention, a remaining backup can still restore the start of the window.
     #[test]
-    fn the_expiry_keeps_the_window(days in 1_u32..40, has_errors in prop::collection::vec(any::<bool>(), 6)) {
-        let mut story = month().annotated("e", annotation::RETENTION, "1");
-        story.0.backups.iter_mut().zip(has_errors).for_each(|(backup, has_errors)| backup.has_page_errors = has_errors);
-        let deleted = story.deletions(Some(days), None);
+    fn expiry_keeps_retention_window_restorable(days in 1_u32..40, has_errors in prop::collection::vec(any::<bool>(), 6)) {
+        let mut fixture = month().annotated("e", annotation::RETENTION, "1");
+        fixture.0.backups.iter_mut().zip(has_errors).for_each(|(backup, has_errors)| backup.has_page_errors = has_errors);
+        let deleted = fixture.deletions(Some(days), None);
         let start = (30 - i64::from(days)) * DAY;
         let stays = |backup: &&Set| !deleted.iter().any(|label| label == backup.base());
-        let before = story.0.backups.iter().rfind(|backup| backup.stopped_at <= start);
-        let last_sound = story.0.backups.iter().rfind(|backup| backup.is_sound());
+        let before = fixture.0.backups.iter().rfind(|backup| backup.stopped_at <= start);
+        let last_sound = fixture.0.backups.iter().rfind(|backup| backup.is_sound());
         prop_assert!(before.iter().chain(&last_sound).all(stays));
-        prop_assert!(story.0.backups.iter().filter(|backup| backup.stopped_at > start).all(|backup| stays(&backup)));
+        prop_assert!(fixture.0.backups.iter().filter(|backup| backup.stopped_at > start).all(|backup| stays(&backup)));
     }
 }
 
 #[test]
-fn segments_that_are_still_being_archived_are_no_gap() {
-    let story = Story::new().wal(1, 1..5, 0).wal(1, 7..8, 0).backup("a", 1, 2, 100);
-    let gap = |archived_until| story.branch(1).gap_after(&story.0.backups[0], Some(archived_until));
+fn segments_awaiting_archiver_are_not_a_gap() {
+    let fixture = Fixture::new().wal(1, 1..5, 0).wal(1, 7..8, 0).backup("a", 1, 2, 100);
+    let gap = |archived_until| fixture.branch(1).gap_after(&fixture.0.backups[0], Some(archived_until));
     assert_eq!((gap(5), gap(6), gap(9)), (None, Some(5..6), Some(5..7)));
 }
 
 #[test]
-fn a_drill_is_a_rival_and_a_returning_primary_is_not() {
-    let story = Story::new().wal(1, 1..5, 100).backup("a", 1, 2, 100).fork(2, 5, 200).wal(2, 5..7, 210).wal(1, 5..9, 300);
-    let latest = |story: &Story, last_commit| story.0.latest_timeline(&story.0.systems[0], &LastCommits::from([(1, last_commit)]));
-    assert_eq!(story.0.suspects(&story.0.systems[0])[0].timeline, 1);
-    assert_eq!(latest(&story, 190), Ok(2));
-    assert!(latest(&story, 290).unwrap_err().to_string().contains("several clusters"));
+fn restored_copy_conflicts_but_rejoining_primary_does_not() {
+    let fixture = Fixture::new().wal(1, 1..5, 100).backup("a", 1, 2, 100).fork(2, 5, 200).wal(2, 5..7, 210).wal(1, 5..9, 300);
+    let latest = |fixture: &Fixture, last_commit| fixture.0.latest_timeline(&fixture.0.systems[0], &LastCommits::from([(1, last_commit)]));
+    assert_eq!(fixture.0.suspects(&fixture.0.systems[0])[0].timeline, 1);
+    assert_eq!(latest(&fixture, 190), Ok(2));
+    assert!(latest(&fixture, 290).unwrap_err().to_string().contains("several clusters"));
 
-    let confirmed = story.backup("b", 1, 8, 400).annotated("b", annotation::CURRENT, "y");
+    let confirmed = fixture.backup("b", 1, 8, 400).annotated("b", annotation::CURRENT, "y");
     assert_eq!(latest(&confirmed, 290), Ok(1));
-    assert!(latest(&confirmed.wal(2, 7..8, 500), 290).is_err(), "the drill still archives");
+    assert!(latest(&confirmed.wal(2, 7..8, 500), 290).is_err(), "the restored copy has archived after the confirmation");
 }
 
 #[test]
-fn backups_expire_only_on_purpose() {
+fn missing_or_shortened_retention_expires_nothing() {
     assert_eq!(month().deletions(Some(7), None), ["a", "b", "c"]);
     assert_eq!(month().deletions(Some(20), None), ["a"]);
     assert!(month().deletions(None, None).is_empty());
-    assert!(month().deletions(Some(6), None).is_empty(), "shorter than the record");
-    assert!(month().deletions(Some(7), Some(30)).is_empty(), "shorter than a member's own");
+    assert!(month().deletions(Some(6), None).is_empty(), "the retention is shorter than the recorded one");
+    assert!(month().deletions(Some(7), Some(30)).is_empty(), "the retention is shorter than a member's own");
 
-    // A repository of an earlier release has no record, but its backups show a retention of at least 21 days.
+    // A repository from an earlier release records no retention, but its backups imply at least 21 days.
     let unrecorded = month().with("e", |backup| backup.annotations.clear());
     assert!(unrecorded.deletions(Some(7), None).is_empty());
     assert_eq!(unrecorded.deletions(Some(21), None), ["a"]);
 }
 
 #[test]
-fn the_last_backup_without_page_errors_stays_until_it_is_released() {
-    let story = ["c", "d", "e"].into_iter().fold(month(), |story, label| story.with(label, |backup| backup.has_page_errors = true));
-    assert_eq!(story.deletions(Some(7), None), ["a", "c"]);
-    let sound = story.branch(1).expiry(Retention { days: Some(7), of_members: None, now: 30 * DAY }).last_sound.unwrap();
+fn last_sound_backup_is_kept_until_released() {
+    let fixture = ["c", "d", "e"].into_iter().fold(month(), |fixture, label| fixture.with(label, |backup| backup.has_page_errors = true));
+    assert_eq!(fixture.deletions(Some(7), None), ["a", "c"]);
+    let sound = fixture.branch(1).expiry(Retention { days: Some(7), of_members: None, now: 30 * DAY }).last_sound.unwrap();
     assert_eq!((sound.label.as_str(), sound.bytes), ("b", 100 + 14 * 10));
-    assert_eq!(story.annotated("b", annotation::RELEASED, "y").deletions(Some(7), None), ["a", "b", "c"]);
+    assert_eq!(fixture.annotated("b", annotation::RELEASED, "y").deletions(Some(7), None), ["a", "b", "c"]);
 }
 
 #[test]
-fn wal_does_not_expire_while_a_later_backup_sorts_before_the_oldest() {
+fn wal_is_kept_if_later_backup_sorts_before_oldest() {
     assert!(month().0.may_expire_wal());
-    assert!(!Story::new().backup("a", 2, 9, 100).backup("b", 1, 12, 200).0.may_expire_wal());
+    assert!(!Fixture::new().backup("a", 2, 9, 100).backup("b", 1, 12, 200).0.may_expire_wal());
 }
 
 #[test]
-fn a_bulk_load_does_not_hide_a_rival() {
+fn bulk_load_does_not_hide_conflicting_timeline() {
     for (end, is_assumed) in [(9, false), (40, true)] {
-        let story = Story::new().wal(1, 1..5, 100).fork(2, 5, 200).wal(1, 5..end, 300);
-        assert_eq!(story.0.suspects(&story.0.systems[0])[0].assumed_commit().is_some(), is_assumed);
+        let fixture = Fixture::new().wal(1, 1..5, 100).fork(2, 5, 200).wal(1, 5..end, 300);
+        assert_eq!(fixture.0.suspects(&fixture.0.systems[0])[0].assumed_commit().is_some(), is_assumed);
     }
 }
 
 #[test]
-fn a_drill_is_also_a_rival_before_a_later_restore() {
-    let story = Story::new().wal(1, 1..5, 100).fork(2, 5, 200).wal(1, 5..9, 300).fork(3, 7, 400).wal(3, 7..9, 400);
-    let before = story.0.up_to(1, 2);
+fn timeline_conflict_is_detected_before_later_restore() {
+    let fixture = Fixture::new().wal(1, 1..5, 100).fork(2, 5, 200).wal(1, 5..9, 300).fork(3, 7, 400).wal(3, 7..9, 400);
+    let before = fixture.0.up_to(1, 2);
     assert!(before.latest_timeline(&before.systems[0], &LastCommits::from([(1, 290)])).is_err());
 }
 
 #[test]
-fn both_versions_are_recoverable_after_a_return_to_the_former_one() {
-    let former = Story::new().wal(1, 1..5, 100).backup("a", 1, 2, 100).wal(1, 5..7, 500).0;
-    let mut catalogue = Story::new().wal(1, 1..5, 300).backup("b", 1, 2, 210).with("b", |backup| backup.system = 2).0;
+fn both_versions_are_recoverable_after_go_back() {
+    let former = Fixture::new().wal(1, 1..5, 100).backup("a", 1, 2, 100).wal(1, 5..7, 500).0;
+    let mut catalogue = Fixture::new().wal(1, 1..5, 300).backup("b", 1, 2, 210).with("b", |backup| backup.system = 2).0;
     catalogue.systems[0] = System { id: 2, major: 19, numbers: vec![2], ..catalogue.systems[0].clone() };
     catalogue.systems.extend(former.systems);
     catalogue.backups.splice(0..0, former.backups);

@@ -11,10 +11,10 @@ use super::login::{Login, QUERY, text};
 use super::output::{abridged, listing};
 use crate::postgres::client::connection::{Connection, SqlError, literal};
 
-/// The time limit of one table.
-const TABLE: Duration = Duration::from_secs(24 * 60 * 60);
+/// The timeout for analyzing one table.
+const TABLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The SQLSTATEs for a table that has been dropped meanwhile, by itself or with its schema.
+/// The SQLSTATEs for a table that has been dropped in the meantime, either alone or with its schema.
 const DROPPED: [&str; 2] = ["42P01", "3F000"];
 
 const TABLES: &str = "SELECT oid::regclass FROM pg_class WHERE relkind IN ('r', 'm', 'p') AND relpersistence <> 't'";
@@ -46,11 +46,12 @@ impl Node {
         let mut connection = open(login, database, target).await?;
         // The partitions are analyzed with their parent.
         let mut pending = tables(&mut connection, "NOT relispartition").await?;
-        let all = pending.len();
+        let total = pending.len();
         let pass = if target == "1" { "coarse statistics" } else { "statistics" };
         while let Some(table) = pending.pop() {
-            self.progress.say(format!("collecting {pass} in {database}: {} of {all} tables done", all.saturating_sub(pending.len() + 1)));
-            let error = match connection.query(&format!("ANALYZE {table}"), Deadline::after(TABLE)).await {
+            self.progress
+                .say(format!("collecting {pass} in {database}: {} of {total} tables done", total.saturating_sub(pending.len() + 1)));
+            let error = match connection.query(&format!("ANALYZE {table}"), Deadline::after(TABLE_TIMEOUT)).await {
                 Ok(_) => continue,
                 Err(SqlError::Refused { code, .. }) if DROPPED.contains(&code.as_str()) && !exists(&mut connection, &table).await? => {
                     continue;
@@ -74,13 +75,13 @@ async fn open(login: &Login, database: &str, target: &str) -> Result<Connection>
     Ok(connection)
 }
 
-/// Their quoted names, oldest first.
+/// Returns the quoted names of the tables that match `condition`, oldest first.
 async fn tables(connection: &mut Connection, condition: &str) -> Result<Vec<String>> {
     let rows = connection.query(&format!("{TABLES} AND {condition} ORDER BY oid"), Deadline::after(QUERY)).await?;
     Ok(rows.iter().map(|row| text(row, 0)).collect())
 }
 
-/// The function of an index can fail with the same error as a dropped table.
+/// Whether `table` still exists. A function in an index expression can fail with the same SQLSTATE as a dropped table.
 async fn exists(connection: &mut Connection, table: &str) -> Result<bool> {
     Ok(!tables(connection, &format!("oid = to_regclass({})", literal(table))).await?.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Waits for the primary's archiver, and judges its backlog.
+//! Waits for the primary's archiver, and classifies its backlog.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,36 +12,36 @@ use crate::postgres::blocking;
 use crate::postgres::datadir::wal::{self, Status};
 use crate::stall::Stall;
 
-/// How long the archiver may finish no file, if the operation needs it. After a failure, PostgreSQL pauses for a minute.
+/// The archiver's stall timeout if the operation depends on the archiver. After a failure, PostgreSQL pauses for a minute.
 pub(super) const NEEDED: Duration = Duration::from_secs(90);
 
-/// The same if the wait only shortens a shutdown.
+/// The archiver's stall timeout if the wait only serves to shorten a shutdown.
 pub(super) const OPTIONAL: Duration = Duration::from_secs(10);
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long the agent watches a backlog before it judges the trend.
-const TREND: Duration = Duration::from_secs(15);
+/// How long the agent observes a backlog before it evaluates the trend.
+const TREND_WINDOW: Duration = Duration::from_secs(15);
 
-/// A shutdown waits for the archiver, and holds the clients meanwhile. A backlog that takes less than this is harmless.
+/// A backlog that clears within this time is harmless. The time matters because a shutdown waits for the archiver while clients are held.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
 
-/// An archiver that keeps up has so many files in its queue, however long it takes for one.
+/// The number of files that an archiver may have queued even though it keeps up, however long one file takes.
 const IN_FLIGHT: usize = 2;
 
-/// The files that wait for the archiver.
+/// The state of the archiver's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Backlog {
     Short,
     Shrinking(usize),
-    /// Its files arrive at least as fast as they are archived.
+    /// Files arrive at least as fast as they are archived.
     Growing(usize),
-    /// With the file at which it is stuck.
+    /// The archiver is stuck on this file.
     Stalled(String),
 }
 
 impl Backlog {
-    /// The number of files, if waiting shortens the outage. It is an error if no wait would.
+    /// Returns the number of queued files if waiting would shorten the outage. Fails if the backlog would never clear.
     pub(super) fn into_result(self) -> Result<Option<usize>> {
         match self {
             Self::Short => Ok(None),
@@ -54,14 +54,14 @@ impl Backlog {
         }
     }
 
-    /// Judges a queue that had `first` files and has `left`, after the archiver has finished `archived` in the time `elapsed`. `None` if
-    /// it is too early to tell.
-    fn judge(first: usize, left: usize, archived: usize, elapsed: Duration) -> Option<Self> {
+    /// Classifies a queue that started with `first` files and has `left` files, after the archiver has finished `archived` files in the
+    /// time `elapsed`. Returns `None` if it is too early to classify.
+    fn classify(first: usize, left: usize, archived: usize, elapsed: Duration) -> Option<Self> {
         if left == 0 {
             return Some(Self::Short);
         }
-        // An asynchronous archiver finishes its files in bursts, so a rate needs time.
-        if archived == 0 || elapsed < TREND {
+        // An asynchronous archiver finishes its files in bursts, so measuring its rate takes time.
+        if archived == 0 || elapsed < TREND_WINDOW {
             return None;
         }
         let is_quick = elapsed.as_millis() * left as u128 <= SHORT_WAIT.as_millis() * archived as u128;
@@ -73,7 +73,7 @@ impl Backlog {
 }
 
 impl Node {
-    /// Watches the archiver until its queue is empty, or shows a trend.
+    /// Observes the archiver until its queue is empty or shows a trend.
     pub(super) async fn watch_archiver(&self) -> Result<Backlog> {
         let mut waiting = self.ready_files().await?;
         if waiting.is_empty() || self.is_archiving_off().await? {
@@ -82,14 +82,14 @@ impl Node {
         let (first, began) = (waiting.len(), Instant::now());
         let mut archived = 0;
         loop {
-            if let Some(backlog) = Backlog::judge(first, waiting.len(), archived, began.elapsed()) {
+            if let Some(backlog) = Backlog::classify(first, waiting.len(), archived, began.elapsed()) {
                 return Ok(backlog);
             }
             if archived == 0 && began.elapsed() >= NEEDED {
                 return Ok(Backlog::Stalled(waiting.pop_first().unwrap_or_default()));
             }
             self.progress.say(format!("waiting for the archiver; files left: {}", waiting.len()));
-            sleep(4 * POLL).await;
+            sleep(4 * POLL_INTERVAL).await;
             let now = self.ready_files().await?;
             archived += waiting.difference(&now).count();
             waiting = now;
@@ -101,7 +101,7 @@ impl Node {
         Ok(blocking(move || wal::with_status(&data_dir, &[Status::Ready])).await?)
     }
 
-    /// Waits for the files that are ready now, until the archiver has finished none for `limit`. Returns the first that is left.
+    /// Waits until the files that are ready now are archived, or until none has been for `limit`. Returns the first file that remains.
     pub(super) async fn await_archiver(&self, limit: Duration) -> Result<Option<String>> {
         let mut waiting = self.ready_files().await?;
         if waiting.is_empty() || self.is_archiving_off().await? {
@@ -117,7 +117,7 @@ impl Node {
                 break;
             }
             self.progress.say(format!("waiting for the archiver; files left: {}", waiting.len()));
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(waiting.pop_first())
     }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_long_backlog_that_does_not_shrink_is_refused() {
+    fn backlog_is_classified_by_length_and_trend() {
         for (first, left, archived, seconds, expected) in [
             (3, 0, 3, 1, Some(Short)),
             (500, 490, 10, 2, None),
@@ -140,7 +140,7 @@ mod tests {
             (30, 30, 15, 15, Some(Growing(30))),
             (1, 40, 15, 15, Some(Growing(40))),
         ] {
-            assert_eq!(Backlog::judge(first, left, archived, Duration::from_secs(seconds)), expected, "{first} to {left}");
+            assert_eq!(Backlog::classify(first, left, archived, Duration::from_secs(seconds)), expected, "{first} to {left}");
         }
     }
 }

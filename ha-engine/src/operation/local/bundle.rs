@@ -1,7 +1,7 @@
-//! What a standby needs to upgrade its own files: a manifest on one line, then the blocks of the new files. All functions block.
+//! The bundle from which a standby upgrades its own files: a one-line manifest, then the blocks of the new files. All functions block.
 //!
-//! Each block is the offset of its content in the bundle, as 8 little-endian bytes. The content follows only at its first occurrence,
-//! because the databases share most catalog pages and the WAL is mostly zeros.
+//! Each block starts with the offset of its content in the bundle, as 8 little-endian bytes. The content follows only at its first
+//! occurrence, because the databases share most catalog pages and the WAL is mostly zeros.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -19,25 +19,25 @@ use crate::postgres::datadir::{data_dir, volumes};
 use crate::types::operation::Digest;
 use crate::types::page_format::PageFormat;
 
-const BLOCK: usize = 32 << 10;
+const BLOCK_SIZE: usize = 32 << 10;
 
-/// All paths are relative to a data directory.
+/// The list of the new data's directories and files. All paths are relative to a data directory.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Manifest {
-    /// That of the primary's old data. Quorate 0.1.1 sends none.
+    /// The page format of the primary's old data. Quorate 0.1.1 does not send it.
     #[serde(default)]
     format: PageFormat,
     directories: Vec<PathBuf>,
-    /// The old link of each tablespace, by its new one. Before version 15, `pg_upgrade` renumbers them.
+    /// Maps the new link of each tablespace to its old link. Before version 15, `pg_upgrade` renumbers tablespaces.
     #[serde(default)]
     tablespaces: BTreeMap<PathBuf, PathBuf>,
-    /// The old path, the new one, and whether a standby must have the file.
+    /// The files to hard-link: the old path, the new path, and whether a standby must have the file.
     links: Vec<(PathBuf, PathBuf, bool)>,
-    /// With their lengths.
+    /// The files whose content is in the bundle, with their lengths.
     files: Vec<(PathBuf, u64)>,
 }
 
-/// The length and SHA-256 of `content`.
+/// Returns the length and SHA-256 of `content`.
 pub(crate) fn digest_of(mut content: impl Read) -> io::Result<Digest> {
     let (mut context, mut buffer, mut bytes) = (digest::Context::new(&digest::SHA256), vec![0; 1 << 16], 0);
     loop {
@@ -50,7 +50,7 @@ pub(crate) fn digest_of(mut content: impl Read) -> io::Result<Digest> {
     }
 }
 
-/// The directories and files below `roots`, parents first. A tablespace holds both versions side by side.
+/// Lists the directories and files below `roots`, parents first. In a tablespace, which holds both versions, it skips the other version.
 fn walk(data: &Path, mut roots: Vec<PathBuf>) -> Result<Vec<(PathBuf, Metadata)>> {
     let version = format!("PG_{}_", data_dir::major_version(data).context("PG_VERSION is missing")? / 10_000);
     let mut found = Vec::new();
@@ -78,7 +78,7 @@ fn old_links(old: &Path, new: &Path) -> BTreeMap<PathBuf, PathBuf> {
     volumes::tablespace_links(new).into_iter().filter_map(pair).collect()
 }
 
-/// Describes `new`, which `pg_upgrade --link` has made from `old`, in the file `bundle`.
+/// Writes the file `bundle`, which describes the directory `new` that `pg_upgrade --link` has built from `old`.
 pub(super) fn pack(old: &Path, new: &Path, format: PageFormat, bundle: &Path) -> Result<Digest> {
     let inode = |file: &Metadata| (file.dev(), file.ino());
     let sources = walk(old, vec![old.join("base"), old.join("pg_tblspc")])?;
@@ -91,9 +91,9 @@ pub(super) fn pack(old: &Path, new: &Path, format: PageFormat, bundle: &Path) ->
     for (path, file) in tree {
         match sources.get(&inode(&file)) {
             _ if file.is_dir() => manifest.directories.push(path),
-            // A standby has only the init fork.
+            // Of an unlogged table, a standby has only the init fork.
             _ if !unlogged.is_empty() && unlogged.contains(&relation(&path)) && !is_init_fork(&path) => {}
-            // Neither the creation of a map nor that of an empty segment is in the WAL.
+            // A standby may lack a free space map, a visibility map or an empty segment, because their creation is not WAL-logged.
             Some(source) => {
                 let is_optional = tree::name(&path).contains('_') || (file.len() == 0 && tree::name(&path).contains('.'));
                 manifest.links.push((source.clone(), path, !is_optional));
@@ -113,12 +113,12 @@ pub(super) fn pack(old: &Path, new: &Path, format: PageFormat, bundle: &Path) ->
 }
 
 fn block_sizes(length: u64) -> impl Iterator<Item = usize> {
-    (0..length).step_by(BLOCK).map(move |start| (length - start).min(BLOCK as u64) as usize)
+    (0..length).step_by(BLOCK_SIZE).map(move |start| (length - start).min(BLOCK_SIZE as u64) as usize)
 }
 
 /// Appends `file` to `bundle`. `offsets` locates the earlier blocks by size and CRC.
 fn write_blocks(file: &mut File, length: u64, bundle: &mut File, offsets: &mut HashMap<(usize, u32), u64>) -> io::Result<()> {
-    let (mut block, mut earlier) = (vec![0; BLOCK], vec![0; BLOCK]);
+    let (mut block, mut earlier) = (vec![0; BLOCK_SIZE], vec![0; BLOCK_SIZE]);
     for size in block_sizes(length) {
         let (block, earlier) = (&mut block[..size], &mut earlier[..size]);
         file.read_exact(block)?;
@@ -140,7 +140,7 @@ fn write_blocks(file: &mut File, length: u64, bundle: &mut File, offsets: &mut H
 
 /// Copies the next `length` bytes of content from `bundle` to `file`.
 fn read_blocks(bundle: &mut BufReader<File>, length: u64, file: &mut File) -> io::Result<()> {
-    let (mut block, mut offset) = (vec![0; BLOCK], [0; size_of::<u64>()]);
+    let (mut block, mut offset) = (vec![0; BLOCK_SIZE], [0; size_of::<u64>()]);
     for size in block_sizes(length) {
         bundle.read_exact(&mut offset)?;
         let (block, offset) = (&mut block[..size], u64::from_le_bytes(offset));
@@ -154,7 +154,7 @@ fn read_blocks(bundle: &mut BufReader<File>, length: u64, file: &mut File) -> io
     Ok(())
 }
 
-/// Builds `new` from `bundle` and the files of `old`, which stay as they are and have `own_format`. It counts the files in `done`.
+/// Builds `new` from `bundle` and the files of `old`, which have `own_format` and are not modified. Counts the files in `done`.
 pub(super) fn unpack(old: &Path, new: &Path, own_format: &PageFormat, bundle: &Path, expected: &Digest, done: &AtomicUsize) -> Result<()> {
     ensure!(digest_of(File::open(bundle)?)? == *expected, "the received files do not match the checksum in the store");
     let (mut content, mut line) = (BufReader::new(File::open(bundle)?), String::new());

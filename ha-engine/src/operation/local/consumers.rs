@@ -1,7 +1,7 @@
-//! Logical replication across a cutover: a consumer gets every change or an error.
+//! Handles logical replication across a cutover: a consumer receives either every change or an error.
 //!
-//! `pg_upgrade` keeps logical slots only from version 17 on. For an older version the agent does the same: it proves that a slot's consumer
-//! has read everything, and creates the slot in the new data before any client can write there.
+//! `pg_upgrade` keeps logical slots only from version 17 on. For an older version, the agent does that itself: it verifies that a slot's
+//! consumer has read everything, and creates the slot in the new data before any client can write there.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,19 +30,20 @@ use crate::stall::Stall;
 pub(super) const KEEPS_SLOTS: u32 = 17;
 
 /// How long the clients are held for a consumer that makes no progress. `pg_recvlogical` confirms its position every 10 s.
-const HELD_STALL: Duration = Duration::from_secs(15);
+const STALL_TIMEOUT_DURING_HOLD: Duration = Duration::from_secs(15);
 
-/// The same while they are served. A subscriber reports nothing within a transaction, or while it has received more than it has applied.
-const SERVED_STALL: Duration = Duration::from_secs(60);
+/// How long a consumer may make no progress while clients are still served. A subscriber reports nothing during a transaction, or while it
+/// has received more than it has applied.
+const STALL_TIMEOUT_BEFORE_HOLD: Duration = Duration::from_secs(60);
 
-/// Older versions lack some of the columns. The slots of a subscription's initial copy last only as long as that.
+/// Lists the logical slots, except the short-lived ones of a subscription's initial copy. Older versions lack some of the columns.
 const SLOTS: &str = "SELECT slot_name, database, plugin, active, confirmed_flush_lsn, to_json(s) ->> 'two_phase' = 'true', \
     to_json(s) ->> 'failover' = 'true', (SELECT sent_lsn FROM pg_stat_replication WHERE pid = active_pid) \
     FROM pg_replication_slots s \
     WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^pg_[0-9]+_sync_' ORDER BY 1";
 
-/// A checkpoint is judged by its progress instead.
-const CHECKPOINT: Duration = Duration::from_secs(24 * 60 * 60);
+/// A nominal timeout. A stuck checkpoint is detected by its lack of progress instead.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) const SUBSCRIPTIONS: &str = "SELECT subname, datname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
     WHERE subenabled AND datallowconn AND datconnlimit <> -2 ORDER BY 1";
@@ -54,7 +55,7 @@ pub(super) struct Slot {
     plugin: String,
     pub(super) is_active: bool,
     confirmed: Lsn,
-    /// What its WAL sender has sent. The consumer may not have applied that.
+    /// The position up to which the slot's WAL sender has sent. The consumer may not have applied that WAL yet.
     sent: Lsn,
     is_two_phase: bool,
     is_failover: bool,
@@ -90,8 +91,8 @@ pub(super) async fn create(login: &Login, slots: &[Slot]) -> Result<()> {
     Ok(())
 }
 
-/// Ends all writes on the primary, and waits for the consumers of the active `slots`. Updates their positions, which an older version does
-/// not save when it stops. The server then admits no session, and must be stopped.
+/// Stops all writes on the primary, and waits for the consumers of the active `slots`. Updates the positions in `slots`, because an older
+/// version does not save them at shutdown. Afterwards, the server accepts no new sessions and must be stopped.
 pub(super) async fn catch_up(
     postgres: &LocalPostgres,
     connection: &mut Connection,
@@ -104,24 +105,25 @@ pub(super) async fn catch_up(
     // A smart shutdown keeps the WAL senders running for as long as `connection` is open.
     postmaster.signal(Signal::SIGTERM);
     let wait = async {
-        // The second pass finds a session that was still logging in at the signal.
+        // The second pass catches a session that was still logging in when the signal arrived.
         for pass in 0..2 {
             if !end_writers(connection).await? && pass > 0 {
                 break;
             }
             // The checkpoint flushes asynchronous commits.
-            let flush = connection.checkpoint(Deadline::after(CHECKPOINT));
+            let flush = connection.checkpoint(Deadline::after(CHECKPOINT_TIMEOUT));
             checkpoint::while_progressing(postgres, |text| progress.say(text), flush).await??;
-            await_confirmations(connection, slots, HELD_STALL, progress).await?;
+            await_confirmations(connection, slots, STALL_TIMEOUT_DURING_HOLD, progress).await?;
         }
         Ok(())
     };
     until_cancelled(cancel, wait).await?
 }
 
-/// Returns whether there were any. The commits of one that does not end count as unread changes later.
+/// Terminates the sessions that could write, and returns whether there were any. The commits of a session that survives later count as
+/// unread changes.
 async fn end_writers(connection: &mut Connection) -> Result<bool> {
-    let limit = Deadline::after(HELD_STALL);
+    let limit = Deadline::after(STALL_TIMEOUT_DURING_HOLD);
     let mut has_found_any = false;
     while !limit.has_passed() && !connection.query(END_WRITERS, Deadline::after(QUERY)).await?.is_empty() {
         has_found_any = true;
@@ -130,14 +132,15 @@ async fn end_writers(connection: &mut Connection) -> Result<bool> {
     Ok(has_found_any)
 }
 
-/// Lets the consumers of `slots` catch up while the primary serves. Returns those that stall, or for which [`catch_up`] would not wait.
+/// Lets the consumers of `slots` catch up while the primary serves clients. Returns the slots whose consumers stall, or are too slow for
+/// [`catch_up`].
 pub(super) async fn slow_consumers(connection: &mut Connection, mut slots: Vec<Slot>, progress: &Progress) -> Result<Vec<Slot>> {
     let began = Instant::now();
-    let slow = await_confirmations(connection, &mut slots, SERVED_STALL, progress).await?;
-    if !slow.is_empty() || began.elapsed() < HELD_STALL {
+    let slow = await_confirmations(connection, &mut slots, STALL_TIMEOUT_BEFORE_HOLD, progress).await?;
+    if !slow.is_empty() || began.elapsed() < STALL_TIMEOUT_DURING_HOLD {
         return Ok(slow);
     }
-    await_confirmations(connection, &mut slots, HELD_STALL, progress).await
+    await_confirmations(connection, &mut slots, STALL_TIMEOUT_DURING_HOLD, progress).await
 }
 
 pub(super) async fn flushed(connection: &mut Connection) -> Result<Lsn> {
@@ -145,8 +148,8 @@ pub(super) async fn flushed(connection: &mut Connection) -> Result<Lsn> {
     rows.first().and_then(|row| row.value(0)).context("the primary reports no WAL position")
 }
 
-/// Waits until the consumers of the active `slots` have confirmed the present position, or have made no progress for `limit`. Updates
-/// `slots`, and returns those that are behind. One whose consumer disconnects meanwhile stays active.
+/// Waits until the consumers of the active `slots` have confirmed the current position, or have made no progress for `limit`. Updates
+/// `slots`, and returns those that are behind. A slot whose consumer disconnects during the wait still counts as active.
 async fn await_confirmations(
     connection: &mut Connection,
     slots: &mut Vec<Slot>,
@@ -167,7 +170,8 @@ async fn await_confirmations(
     }
 }
 
-/// A consumer that fails and reconnects gets the same changes again, which is no progress. A dropped slot has no consumer to wait for.
+/// Updates `slots` from `now`, and removes dropped slots. `sent` never decreases: a consumer that fails and reconnects receives the same
+/// changes again, which is not progress.
 fn update_positions(slots: &mut Vec<Slot>, now: &[Slot]) {
     slots.retain_mut(|slot| {
         let Some(found) = now.iter().find(|found| found.name == slot.name) else { return false };
@@ -177,7 +181,7 @@ fn update_positions(slots: &mut Vec<Slot>, now: &[Slot]) {
     });
 }
 
-/// What changes while consumers approach `goal`. A sender continues beyond it, even if its consumer confirms nothing.
+/// Returns the positions that show progress toward `goal`. `sent` is capped, because a sender advances even if nothing is confirmed.
 fn positions(slots: &[Slot], goal: Lsn) -> Vec<[Lsn; 2]> {
     slots.iter().map(|slot| [slot.confirmed, slot.sent.min(goal)]).collect()
 }
@@ -211,12 +215,12 @@ pub(super) fn ensure_none_late<'a>(late: impl IntoIterator<Item = &'a Slot>) -> 
     Ok(())
 }
 
-/// WAL that cannot be read counts as changes.
+/// Whether the WAL after `start` has no transactions or logical messages. WAL that cannot be read counts as having changes.
 async fn has_no_changes_after(start: Lsn, wal: FinalWal<'_>, scratch: &Scratch, cancel: &Cancel) -> bool {
     if start == wal.end {
         return true;
     }
-    // Without their names, `pg_waldump` takes the segment size from any file, also from one that is still empty.
+    // Pass the file names. Without them, `pg_waldump` takes the segment size from an arbitrary file, which may still be empty.
     let files = [start, Lsn(wal.end.0.saturating_sub(1))].map(|lsn| wal.segments.name(wal.timeline, wal.segments.number(lsn)));
     for kind in ["Transaction", "LogicalMessage"] {
         let dump = wal.programs.program("pg_waldump").args(["-n", "1", "-r", kind, "-s", &start.to_string(), "-e", &wal.end.to_string()]);
@@ -228,13 +232,13 @@ async fn has_no_changes_after(start: Lsn, wal: FinalWal<'_>, scratch: &Scratch, 
     true
 }
 
-/// Removes the slots of the stopped `data` from an earlier time. Their consumers are ahead of them, and would skip changes. Blocks.
+/// Removes the slots of stopped `data` from an earlier point in time. Their consumers are ahead of them, and would skip changes. Blocks.
 pub(super) fn remove_slots(data: &Path) -> Result<()> {
     Ok(tree::entries(&data.join("pg_replslot"))?.iter().try_for_each(|slot| tree::remove(slot))?)
 }
 
-/// Disables the subscriptions of data from an earlier time, and returns the note about that. Their publishers would resume at a later
-/// position, and skip the changes in between without an error.
+/// Disables the subscriptions in data from an earlier point in time, and returns a note about them. Their publishers would resume at a
+/// later position, and silently skip the changes in between.
 pub(super) async fn disable_subscriptions(login: &Login) -> Result<Option<String>> {
     let mut disabled = Vec::new();
     for row in login.query(None, SUBSCRIPTIONS).await? {
@@ -264,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_and_later_changes_are_no_progress() {
+    fn resent_changes_and_changes_past_goal_are_not_progress() {
         for (before, now, is_progress) in [
             (slot(10, 50), slot(20, 50), true),
             (slot(10, 50), slot(10, 60), true),

@@ -1,4 +1,4 @@
-//! One run of `pg_upgrade --link` with everything around it. The rehearsal and the upgrade itself share this.
+//! Runs `pg_upgrade --link` and the steps around it. Used by both the rehearsal and the real upgrade.
 
 use std::path::Path;
 
@@ -26,12 +26,12 @@ pub(super) struct Conversion {
     pub(super) survey: Survey,
 }
 
-/// What the operator must know about an upgrade.
+/// The messages for the operator about an upgrade.
 #[derive(Debug)]
 pub(super) struct Report {
-    /// The rehearsal and the upgrade have the same, unless the schema has changed in between.
+    /// The notes, which are the same for the rehearsal and the upgrade unless the schema has changed in between.
     pub(super) notes: Vec<String>,
-    /// What to repeat when the upgrade has ended.
+    /// The warning to repeat when the upgrade has ended.
     pub(super) reminder: Option<String>,
 }
 
@@ -58,7 +58,7 @@ impl Conversion {
         server.scratch.run("initdb", initdb, cancel).await.map(drop)
     }
 
-    /// Upgrades the old data, creates `slots` in the new ones, and leaves the list of their outdated indexes in them.
+    /// Upgrades the old data, creates `slots` in the new data, and writes the list of outdated indexes to the new data directory.
     pub(super) async fn run(&self, slots: &[Slot], baseline: &Baseline, progress: &Progress, cancel: &Cancel) -> Result<Report> {
         progress.set(Activity::PgUpgrade(self.new.scratch.directory.clone()));
         let warnings = self.pg_upgrade(cancel).await?;
@@ -77,18 +77,18 @@ impl Conversion {
         Ok(Report { notes: [warnings, outdated.notes()].concat(), reminder: outdated.reminder() })
     }
 
-    /// Returns its warnings.
+    /// Runs `pg_upgrade`, and returns its warnings.
     async fn pg_upgrade(&self, cancel: &Cancel) -> Result<Vec<String>> {
         let Self { old, new, survey } = self;
         let directory = new.scratch.directory.clone();
         let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
-        // After a rollback, the archive needs the WAL that the old server writes here. Without `--retain`, the reports would be gone.
+        // After a rollback, the archive needs the WAL that the old server writes here. `--retain` keeps the report files.
         let program = (old.client(new.programs.program("pg_upgrade")))
             .args(["--link", "--retain", &format!("--jobs={jobs}"), "-s", &shown(new.scratch.sockets())])
             .args(["-b", &shown(&old.programs.directory), "-d", &shown(&old.data), "-o", &old.options(survey.archives)])
             .args(["-B", &shown(&new.programs.directory), "-D", &shown(&new.data), "-O", &new.options(false)])
             .args((new.programs.major() >= 15).then_some("--no-sync"));
-        // Its `pg_ctl` would give up on a shutdown after a minute, whatever the progress.
+        // By default, the `pg_ctl` that it runs would time out after a minute of shutdown, regardless of progress.
         let program = scratch::tagged(&directory, program.env("PGCTLTIMEOUT", "86400").in_english());
         let done = scratch::unless_stuck(&[&old.data, &new.data], async { Ok(program.run(cancel, None).await?) }).await?;
         if done.success() {
@@ -104,7 +104,7 @@ impl Conversion {
     }
 }
 
-/// Says that these table `files` have changed, if there are any.
+/// Returns the message that these table `files` have changed, or `None` if the list is empty.
 pub(super) fn describe_changes(files: &[String]) -> Option<String> {
     listing("another program, such as an extension or the hook, has written to these table files during the upgrade", files)
 }

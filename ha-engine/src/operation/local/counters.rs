@@ -1,6 +1,6 @@
 //! Gives the rehearsal's copy the transaction, multixact and object counters of the real cluster.
 //!
-//! The copied schema records the real cluster's frozen IDs, and `pg_upgrade` compares those with the control file.
+//! The copied schema records the real cluster's frozen IDs, and `pg_upgrade` compares those IDs with the control file.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::server::Server;
 use crate::cancel::Cancel;
 use crate::postgres::blocking;
 
-/// The control file has the next IDs of the last checkpoint, and a table can have been frozen since.
+/// Reads the live next IDs: the control file has only those of the last checkpoint, and a table may have been frozen since.
 const COUNTERS: &str = "SELECT txid_snapshot_xmax(txid_current_snapshot()), oldest_xid, mxid_age('1'), oldest_multi_xid, next_oid, \
     datfrozenxid, datminmxid, current_setting('block_size') FROM pg_control_checkpoint(), pg_database WHERE datname = 'template0'";
 
@@ -22,7 +22,7 @@ const PAGES_PER_SEGMENT: u32 = 32;
 /// The first release whose `pg_resetwal` can set the oldest transaction ID.
 const SETS_OLDEST_XID: u32 = 130_004;
 
-/// The first version with 8 bytes for each multixact's offset, instead of 4.
+/// The first version that uses 8 bytes instead of 4 for each multixact offset.
 const WIDE_OFFSETS: u32 = 19;
 
 #[derive(Clone, Copy, Debug)]
@@ -33,13 +33,13 @@ pub(super) struct Counters {
     next_multixact: u32,
     oldest_multixact: u32,
     next_oid: u32,
-    /// The frozen transaction and multixact IDs of `template0`, which no dump has.
+    /// The frozen transaction and multixact IDs of `template0`, which no dump contains.
     template: (u32, u32),
     block_size: u32,
 }
 
 impl Counters {
-    /// Read them before the schema, so that the oldest IDs precede all that it records.
+    /// Reads the counters. Call it before dumping the schema, so that the oldest IDs precede every ID in the dump.
     pub(super) async fn of(login: &Login) -> Result<Self> {
         let rows = login.query(None, COUNTERS).await?;
         let parse = || {
@@ -59,7 +59,7 @@ impl Counters {
         parse().context("cannot read the transaction counters")
     }
 
-    /// Starts `copy`, which `initdb` has just created, with these counters. It will be upgraded to the version `to`.
+    /// Starts `copy`, which `initdb` has just created, with these counters. The copy will be upgraded to the version `to`.
     pub(super) async fn start(self, copy: &Server, to: u32, cancel: &Cancel) -> Result<()> {
         if copy.programs.major() < WIDE_OFFSETS && to >= WIDE_OFFSETS {
             let (data, count) = (copy.data.clone(), self.next_multixact.wrapping_sub(self.oldest_multixact));
@@ -92,7 +92,7 @@ impl Counters {
         options
     }
 
-    /// Creates the files that the server and `pg_upgrade` read for these IDs. They are sparse, so no multixact has members. Blocks.
+    /// Creates the files that the server and `pg_upgrade` read for these IDs. The files are sparse, so no multixact has members. Blocks.
     fn create_segments(self, data: &Path, major: u32) -> Result<()> {
         let bytes = self.block_size * PAGES_PER_SEGMENT;
         let create = |directory: &str, number: u32| {
@@ -107,11 +107,11 @@ impl Counters {
     }
 }
 
-/// The numbers of the segments from the ID `oldest` to `next`, which may have wrapped around.
+/// Returns the numbers of the segments from the ID `oldest` to the ID `next`, which may have wrapped around.
 fn segments(oldest: u32, next: u32, per_segment: u32) -> impl Iterator<Item = u32> {
-    let all = u32::MAX / per_segment + 1;
+    let count = u32::MAX / per_segment + 1;
     let (first, last) = (oldest / per_segment, next / per_segment);
-    (first..=if last < first { last + all } else { last }).map(move |number| number % all)
+    (first..=if last < first { last + count } else { last }).map(move |number| number % count)
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_segments_follow_the_ids_through_a_wraparound() {
+    fn segment_range_handles_id_wraparound() {
         for (oldest, next, expected) in [(1, 1, &[0][..]), (70_000, 200_000, &[1, 2, 3]), (u32::MAX - 70_000, 5, &[0xFFFE, 0xFFFF, 0])] {
             assert_eq!(Vec::from_iter(segments(oldest, next, 65_536)), expected);
         }

@@ -18,12 +18,12 @@ use crate::types::server::ControlData;
 #[derive(Clone, Debug)]
 pub(super) struct Installation {
     pub(super) directory: PathBuf,
-    /// Such as 180002.
+    /// The version number, such as 180002.
     pub(super) version: u32,
 }
 
 impl Installation {
-    /// Looks in `quorate.bin_dirs`, or else in the `known` directories and in those of Debian's and the RPM packages.
+    /// Finds version `major` in `quorate.bin_dirs`, or else in the `known` directories and those of the Debian and RPM packages.
     pub(super) async fn find(major: u32, settings: &OperationSettings, known: [PathBuf; 2]) -> Result<Self> {
         let packaged = [format!("/usr/lib/postgresql/{major}/bin"), format!("/usr/pgsql-{major}/bin")];
         let named = settings.bin_dirs.get(&major);
@@ -42,7 +42,7 @@ impl Installation {
         }
     }
 
-    /// The programs in `directory`, or on the `PATH` if that is empty, if they are of version `major`.
+    /// Returns the programs in `directory` if they are of version `major`. An empty `directory` stands for the `PATH`.
     pub(super) async fn at(directory: PathBuf, major: u32) -> Option<Self> {
         Self::of_any_version(directory).await.filter(|found| found.major() == major)
     }
@@ -66,7 +66,7 @@ impl Installation {
         version_of(self.program(name)).await.is_some_and(|version| version / 10_000 == self.major())
     }
 
-    /// The control file of `data`, with times in UTC.
+    /// Reads the control file of `data`, with times in UTC.
     pub(super) async fn control(&self, data: &Path) -> Result<ControlData> {
         let program = self.program("pg_controldata").arg(data).in_english().env("TZ", "UTC");
         let done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await?;

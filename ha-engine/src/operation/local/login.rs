@@ -1,4 +1,4 @@
-//! SQL in any database of the node's own server, or of a private one.
+//! Runs SQL in any database of the node's own server or of a private server.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use dcs_core::Deadline;
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, Row, Target};
 
-/// The time limit of a query.
+/// The timeout for a query.
 pub(super) const QUERY: Duration = Duration::from_secs(60);
 
-/// A superuser's way into one server.
+/// The parameters for connecting to one server as a superuser.
 #[derive(Clone, Debug)]
 pub(super) struct Login {
     target: Target,
@@ -28,7 +28,7 @@ impl Login {
         Self { target, options: format!("{PATIENT_OPTIONS} {options}") }
     }
 
-    /// Without a `database`, it connects to the usual one.
+    /// Connects to `database`, or to the target's default database for `None`.
     pub(super) async fn connect(&self, database: Option<&str>) -> Result<Connection> {
         let target = Target { dbname: database.unwrap_or(&self.target.dbname).to_owned(), ..self.target.clone() };
         Ok(Connection::open(&target, "Patroni", &self.options, Deadline::after(QUERY)).await?)
@@ -38,17 +38,17 @@ impl Login {
         Ok(self.connect(database).await?.query(sql, Deadline::after(QUERY)).await?)
     }
 
-    /// The first column of the result of `sql`.
+    /// Returns the first column of the result of `sql`.
     pub(super) async fn names(&self, sql: &str) -> Result<Vec<String>> {
         Ok(self.query(None, sql).await?.iter().map(|row| text(row, 0)).collect())
     }
 
-    /// Those that accept connections, oldest first.
+    /// Returns the databases that accept connections, oldest first.
     pub(super) async fn databases(&self) -> Result<Vec<String>> {
         self.names("SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY oid").await
     }
 
-    /// The names that `sql` returns in any database.
+    /// Runs `sql` in every database, and returns the distinct values of the first column.
     pub(super) async fn everywhere(&self, sql: &str) -> Result<Vec<String>> {
         let mut found = BTreeSet::new();
         for database in self.databases().await? {
@@ -59,7 +59,7 @@ impl Login {
     }
 }
 
-/// A null is empty.
+/// Returns the text of `column`, or an empty string for NULL.
 pub(super) fn text(row: &Row, column: usize) -> String {
     row.text(column).unwrap_or_default().to_owned()
 }

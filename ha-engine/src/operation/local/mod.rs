@@ -1,4 +1,4 @@
-//! An operation's work on the files of the local PostgreSQL. [`Disk`](super::disk::Disk) documents the steps.
+//! Implements an operation's work on the files of the local PostgreSQL. [`Disk`](super::disk::Disk) documents the steps.
 
 mod analyze;
 mod archiver;
@@ -55,16 +55,16 @@ use crate::settings::OperationSettings;
 use crate::types::operation::request::{Assessment, Request};
 use crate::types::operation::{Cutover, Identity};
 
-/// The local files of an operation, and their ledger.
+/// The local files that operations work on, and the ledger that records the changes.
 #[derive(Debug)]
 pub(crate) struct Node {
     postgres: Arc<LocalPostgres>,
     ledger: Mutex<Ledger>,
-    /// Held while the rehearsal's directory is in use.
+    /// Held while the upgrade rehearsal's directory is in use.
     rehearsal: tokio::sync::Mutex<()>,
     progress: Progress,
     prepared: tokio::sync::Mutex<Option<Prepared>>,
-    /// The logical slots without a consumer, which the last check has listed as losses. An upgrade loses no other.
+    /// The logical slots without a consumer that the last check has listed as losses. An upgrade may lose only these slots.
     expendable_slots: Mutex<Vec<String>>,
     backup_output: Arc<RecentLines>,
     own_repository: backup_steps::own_repository::Own,
@@ -72,14 +72,15 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Reads the ledger, and has `postgres` use the programs of the last upgrade.
+    /// Reads the ledger, and makes `postgres` use the programs of the last upgrade.
     pub(crate) async fn open(postgres: Arc<LocalPostgres>, settings: &OperationSettings) -> Result<Self, String> {
         let (data_dir, configured) = (postgres.data_dir(), postgres.settings().postgresql.bin_dir.clone());
         postgres.set_configured_bin_dir(configured.clone());
         let read = move || Ledger::read(&data_dir).map(|ledger| (ledger.programs_for(&data_dir, &configured), ledger));
         let (programs, ledger) = blocking(read).await?;
-        let moved = |old: Programs| Programs { directory: settings.bin_dirs.get(&old.major).cloned().unwrap_or(old.directory), ..old };
-        let programs = programs.map(moved);
+        let with_configured_dir =
+            |old: Programs| Programs { directory: settings.bin_dirs.get(&old.major).cloned().unwrap_or(old.directory), ..old };
+        let programs = programs.map(with_configured_dir);
         postgres.use_programs(programs.clone());
         let node = Self {
             postgres,
@@ -92,14 +93,14 @@ impl Node {
             own_repository: Default::default(),
             last_recovery: Mutex::default(),
         };
-        // Programs of another `bin_dir` stay recorded, in case that change is a mistake.
+        // Programs that were recorded for a different `bin_dir` stay in the ledger, in case the change of that setting is a mistake.
         if node.ledger().programs.is_some_and(|stored| stored.configured == node.configured() && Some(stored) != programs) {
             node.change(|ledger| ledger.programs = programs).await.map_err(|error| format!("{error:#}"))?;
         }
         Ok(node)
     }
 
-    /// `postgresql.bin_dir`.
+    /// Returns the configured `postgresql.bin_dir`.
     fn configured(&self) -> PathBuf {
         self.postgres.configured_bin_dir()
     }
@@ -114,7 +115,7 @@ impl Node {
         change(&mut next);
         let (written, next) = blocking(move || (next.write(&data_dir), next)).await;
         match written {
-            // Without a stage, the next agent derives the same from the store.
+            // Without a stage, a failed write is harmless: the next agent process derives the same state from the store.
             Err(error) if has_no_stage && next.stage.is_none() => tracing::warn!("cannot write {error}"),
             written => written.context("cannot write the operation's marker")?,
         }
@@ -145,13 +146,13 @@ impl Node {
         Installation::find(major, work.settings, [self.postgres.settings().postgresql.bin_dir.clone(), self.configured()]).await
     }
 
-    /// The programs with which this node would create a cluster.
+    /// Returns the programs with which this node would create a cluster.
     async fn configured_programs(&self) -> Result<Installation> {
         let directory = self.postgres.settings().postgresql.bin_dir.clone();
         Installation::of_any_version(directory).await.context("cannot run `postgres`; correct `postgresql.bin_dir`")
     }
 
-    /// The programs for what is in the data directory now.
+    /// Returns the programs that match the version of the current data directory.
     async fn installed(&self, work: Work<'_>) -> Result<Installation> {
         let major = self.on_disk(|places| data_dir::major_version(&places.data).context("the data directory has no cluster")).await?;
         self.find(major / 10_000, work).await
@@ -165,7 +166,7 @@ impl Node {
     }
 
     pub(crate) async fn classify(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<Data> {
-        let look = |places: &Places| {
+        let inspect = |places: &Places| {
             // Every version's control file begins with the system identifier.
             let mut id = [0; 8];
             if !data_dir::lacks_control_file(&places.data) {
@@ -173,7 +174,7 @@ impl Node {
             }
             Ok((data_dir::is_empty(&places.data)?, u64::from_ne_bytes(id).to_string()))
         };
-        let (is_empty, system_id) = self.on_disk(look).await?;
+        let (is_empty, system_id) = self.on_disk(inspect).await?;
         Ok(match cutover.filter(|cutover| cutover.data.system_id == system_id) {
             _ if is_empty => Data::Empty,
             None => Data::Former,
@@ -181,7 +182,7 @@ impl Node {
             Some(cutover) => {
                 let programs = self.installed(work).await?;
                 let own = programs.identity(&programs.control(&self.postgres.data_dir()).await?)?;
-                // A promotion that never reached the archive may have used the same timeline number.
+                // A promotion that never reached the archive may have used the same timeline ID.
                 let points = self.switch_points(own.timeline).await;
                 let has_diverged = points.zip(cutover.restores.last()).is_some_and(|(points, last)| !points.contains(&last.switch_lsn));
                 if own.timeline < cutover.data.timeline || has_diverged { Data::Former } else { Data::Current }
@@ -201,7 +202,7 @@ impl Node {
         former_major: Option<u32>,
         work: Work<'_>,
     ) -> Assessment {
-        let _alone = self.rehearsal.lock().await;
+        let _guard = self.rehearsal.lock().await;
         let checks = async {
             self.clear_rehearsal().await?;
             let renamed = self.postgres.settings().postgresql.bin_name.0.iter().any(|(usual, name)| usual != name);
@@ -242,7 +243,7 @@ impl Node {
     }
 
     pub(crate) async fn end_rehearsal(&self) -> Result<()> {
-        let _alone = self.rehearsal.lock().await;
+        let _guard = self.rehearsal.lock().await;
         self.clear_rehearsal().await
     }
 
@@ -255,7 +256,7 @@ impl Node {
         Ok(())
     }
 
-    /// Begins the stage of operation `id` with an empty work directory. An earlier attempt must have been undone.
+    /// Opens the stage of operation `id` with an empty work directory. Any earlier attempt must have been undone.
     async fn open_stage(&self, id: u64) -> Result<Places> {
         ensure!(self.ledger().stage.is_none_or(|stage| stage.moves.is_empty()), "an earlier attempt has not been undone");
         self.tidy().await?;
@@ -347,7 +348,7 @@ impl Node {
         self.sweep().await?;
         if !stage.moves.is_empty() {
             self.on_disk(move |places| {
-                // The step may have failed on a full disk, and the marker needs room.
+                // The step may have failed on a full disk, so free some space for the marker first.
                 [places.bundle(), places.new_data().join("pg_wal")].iter().try_for_each(|path| tree::remove(path))?;
                 swap::reverse(&stage.moves)
             })
@@ -389,7 +390,7 @@ impl Node {
         Ok(())
     }
 
-    /// `quoratectl check` reports the clusters that remain.
+    /// Unregisters the outdated clusters from Debian's tools. `quoratectl check` reports the clusters that remain.
     async fn unregister_from_debian(&self, major: u32) {
         let settings = self.postgres.settings();
         let unregister = move || {

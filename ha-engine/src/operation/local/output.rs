@@ -1,4 +1,4 @@
-//! Finds the warnings, or the cause of a failure, in what a program has printed. The result goes to the store, so it has no credentials.
+//! Extracts warnings or the cause of a failure from a program's output. The result is written to the store, so credentials are removed.
 
 use std::fs;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -7,11 +7,11 @@ use std::path::Path;
 use crate::postgres::process::processes;
 use crate::types::credentials::redact;
 
-/// The limits for the warnings of `pg_upgrade` in the store.
-const MOST_WARNINGS: usize = 20;
-const LONGEST_WARNING: usize = 2000;
+/// The limits on the `pg_upgrade` warnings that are written to the store.
+const MAX_WARNINGS: usize = 20;
+const MAX_WARNING_LENGTH: usize = 2000;
 
-/// The end of a log file. Blocks.
+/// Returns the end of a log file. Blocks.
 pub(super) fn tail(log: &Path) -> String {
     let mut end = Vec::new();
     if let Ok(mut file) = fs::File::open(log) {
@@ -22,9 +22,9 @@ pub(super) fn tail(log: &Path) -> String {
     String::from_utf8_lossy(&end).into_owned()
 }
 
-/// The last error messages in `output`. The rest may quote statements, and stays in the agent's log.
+/// Returns the last error messages in `output`. The other lines may quote statements, so they appear only in the agent's log.
 pub(super) fn errors_in(output: &str) -> String {
-    const MOST: usize = 4;
+    const MAX_MESSAGES: usize = 4;
     let mut found = Vec::new();
     let mut follows_error = false;
     for line in output.lines() {
@@ -36,7 +36,7 @@ pub(super) fn errors_in(output: &str) -> String {
     if found.is_empty() {
         return "see the agent's log".to_owned();
     }
-    abridged(&found[found.len().saturating_sub(MOST)..].join("; "))
+    abridged(&found[found.len().saturating_sub(MAX_MESSAGES)..].join("; "))
 }
 
 fn from_level<'a>(line: &'a str, levels: &[&str]) -> Option<&'a str> {
@@ -44,7 +44,7 @@ fn from_level<'a>(line: &'a str, levels: &[&str]) -> Option<&'a str> {
 }
 
 fn error_in(line: &str) -> Option<&str> {
-    /// PostgreSQL, the shell and pgBackRest report these without the level of an error.
+    /// Causes of failure that PostgreSQL, the shell and pgBackRest print without an error level.
     const CAUSES: [&str; 8] = [
         "terminated by signal",
         "unrecognized configuration",
@@ -59,12 +59,12 @@ fn error_in(line: &str) -> Option<&str> {
     from_level(line, &["ERROR", "FATAL", "PANIC", "error"]).or_else(unmarked)
 }
 
-/// `text` on one line of limited length, without credentials.
+/// Returns `text` on one line of limited length, without credentials.
 pub(super) fn abridged(text: &str) -> String {
     on_one_line(text, Vec::new()).chars().take(700).collect()
 }
 
-/// `text` without credentials, from a program that has received `variables` besides the agent's own.
+/// Returns `text` on one line, without credentials. It is the output of a program that received `variables` besides the agent's own.
 pub(super) fn on_one_line(text: &str, variables: Vec<(String, String)>) -> String {
     let withheld = Vec::from_iter(processes::configuration_variables());
     let inherited = std::env::vars_os().filter(|(name, _)| !withheld.contains(name));
@@ -72,7 +72,7 @@ pub(super) fn on_one_line(text: &str, variables: Vec<(String, String)>) -> Strin
     redact(&text.split_whitespace().collect::<Vec<_>>().join(" "), inherited.chain(variables))
 }
 
-/// The cause of a failure, from the `output` of `pg_upgrade` and the report or log in `directory` that it names. Blocks.
+/// Returns the cause of a failure, from the `output` of `pg_upgrade` and the report or log in `directory` that it names. Blocks.
 pub(super) fn explain_pg_upgrade(output: &str, directory: &Path) -> String {
     let last = output.rsplit(" ok\n").next().unwrap_or_default();
     let named = |extension: &str| {
@@ -81,17 +81,17 @@ pub(super) fn explain_pg_upgrade(output: &str, directory: &Path) -> String {
     };
     let is_cause = |line: &&str| ["from TOC entry", "ERROR:", "FATAL:", "error:"].iter().any(|mark| line.contains(mark));
     let logged = named(".log").map(|log| log.lines().filter(is_cause).collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty());
-    let said: Vec<&str> = last.lines().filter(|line| !line.ends_with(".txt") && !line.starts_with("Failure")).collect();
+    let printed: Vec<&str> = last.lines().filter(|line| !line.ends_with(".txt") && !line.starts_with("Failure")).collect();
     let report = named(".txt").map(|report| format!(" {}", abridged(&report))).unwrap_or_default();
-    abridged(&logged.unwrap_or_else(|| said.join(" "))) + &report
+    abridged(&logged.unwrap_or_else(|| printed.join(" "))) + &report
 }
 
-/// The warnings in the `output` of a `pg_upgrade` that has succeeded, each with the report that it names in `directory`. Blocks.
+/// Returns the warnings in the `output` of a successful `pg_upgrade`, each with the report that it names in `directory`. Blocks.
 pub(super) fn warnings_of_pg_upgrade(output: &str, directory: &Path) -> Vec<String> {
     let mut warnings: Vec<Vec<&str>> = Vec::new();
     let mut is_in_warning = false;
     for line in output.lines().map(str::trim) {
-        // The name of a step is padded with blanks, and its result is one word.
+        // A step's name is padded with spaces, and its result is one word.
         let result = line.rsplit_once("  ").map(|(_, result)| result).filter(|result| matches!(*result, "ok" | "warning" | "notice"));
         if matches!(result, Some("warning" | "notice")) {
             warnings.push(Vec::new());
@@ -106,37 +106,37 @@ pub(super) fn warnings_of_pg_upgrade(output: &str, directory: &Path) -> Vec<Stri
     }
     let with_report = |line: &&str| if line.ends_with(".txt") { tail(&directory.join(line)) } else { (*line).to_owned() };
     let mut found: Vec<String> = Vec::new();
-    // The rehearsal lists the extensions from that script.
+    // Skip the notice about `update_extensions.sql`: the rehearsal lists the extensions from that script.
     for lines in warnings.iter().filter(|lines| !lines.contains(&"update_extensions.sql")) {
         let whole = on_one_line(&Vec::from_iter(lines.iter().map(with_report)).join(" "), Vec::new()).replace(" is in the file:", ":");
         tracing::warn!("pg_upgrade warns: {whole}");
-        let shown: String = whole.chars().take(LONGEST_WARNING).collect();
+        let shown: String = whole.chars().take(MAX_WARNING_LENGTH).collect();
         let note = format!("pg_upgrade warns: {shown}{}", if shown == whole { "" } else { " ... (the agent's log has more)" });
         found.extend((!found.contains(&note)).then_some(note));
     }
-    if found.len() > MOST_WARNINGS {
-        let rest = found.split_off(MOST_WARNINGS).len();
+    if found.len() > MAX_WARNINGS {
+        let rest = found.split_off(MAX_WARNINGS).len();
         found.push(format!("pg_upgrade has {rest} more warnings, which are in the agent's log"));
     }
     found
 }
 
-/// `what` and the first of `names`, if there are any.
-pub(super) fn listing(what: &str, names: &[String]) -> Option<String> {
-    listing_of_at_most(10, what, names)
+/// Returns `label` followed by the first few `names`, or `None` if there are no names.
+pub(super) fn listing(label: &str, names: &[String]) -> Option<String> {
+    listing_of_at_most(10, label, names)
 }
 
-/// The same if the operator must act on each of the names.
-pub(super) fn long_listing(what: &str, names: &[String]) -> Option<String> {
-    const MOST: usize = 50;
-    if names.len() <= MOST {
-        return listing_of_at_most(MOST, what, names);
+/// Like `listing`, but for lists in which the operator must act on every name. Shows more names, and logs all of them if some are cut off.
+pub(super) fn long_listing(label: &str, names: &[String]) -> Option<String> {
+    const MAX_NAMES: usize = 50;
+    if names.len() <= MAX_NAMES {
+        return listing_of_at_most(MAX_NAMES, label, names);
     }
-    tracing::info!("{what}: {}", names.join(", "));
-    listing_of_at_most(MOST, what, names).map(|listing| format!("{listing}, which are in the log of the primary's agent"))
+    tracing::info!("{label}: {}", names.join(", "));
+    listing_of_at_most(MAX_NAMES, label, names).map(|listing| format!("{listing}, which are in the log of the primary's agent"))
 }
 
-fn listing_of_at_most(most: usize, what: &str, names: &[String]) -> Option<String> {
-    let rest = if names.len() > most { format!(" and {} more", names.len() - most) } else { String::new() };
-    (!names.is_empty()).then(|| format!("{what}: {}{rest}", names[..names.len().min(most)].join(", ")))
+fn listing_of_at_most(limit: usize, label: &str, names: &[String]) -> Option<String> {
+    let rest = if names.len() > limit { format!(" and {} more", names.len() - limit) } else { String::new() };
+    (!names.is_empty()).then(|| format!("{label}: {}{rest}", names[..names.len().min(limit)].join(", ")))
 }

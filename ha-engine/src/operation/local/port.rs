@@ -1,4 +1,4 @@
-//! [`Disk`] for the local PostgreSQL.
+//! Implements [`Disk`] for the local PostgreSQL.
 
 use std::io::SeekFrom;
 use std::path::PathBuf;
@@ -120,15 +120,15 @@ impl Disk for Node {
     async fn read_bundle(&self, offset: u64, limit: u64) -> Result<Vec<u8>> {
         let mut file = File::open(self.places().await.bundle()).await?;
         file.seek(SeekFrom::Start(offset)).await?;
-        let mut piece = Vec::with_capacity(usize::try_from(limit)?);
-        file.take(limit).read_to_end(&mut piece).await?;
-        Ok(piece)
+        let mut chunk = Vec::with_capacity(usize::try_from(limit)?);
+        file.take(limit).read_to_end(&mut chunk).await?;
+        Ok(chunk)
     }
 
-    async fn write_bundle(&self, offset: u64, piece: &[u8]) -> Result<()> {
+    async fn write_bundle(&self, offset: u64, chunk: &[u8]) -> Result<()> {
         let mut file = File::options().create(true).write(true).truncate(offset == 0).open(self.places().await.bundle()).await?;
         file.seek(SeekFrom::Start(offset)).await?;
-        file.write_all(piece).await?;
+        file.write_all(chunk).await?;
         Ok(file.flush().await?)
     }
 

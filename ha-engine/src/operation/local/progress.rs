@@ -1,4 +1,4 @@
-//! What a long step is doing. It is worked out only when a client asks.
+//! The progress of a long-running step. The description is computed only when a client requests it.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,17 +9,17 @@ use crate::postgres::{blocking, locked};
 
 #[derive(Clone, Debug)]
 pub(super) enum Activity {
-    Doing(String),
-    /// In this scratch directory.
+    Text(String),
+    /// `pg_upgrade` is running in this scratch directory.
     PgUpgrade(PathBuf),
-    /// With the number of files that a standby has created.
+    /// A standby is linking its files. Contains the number of files created so far.
     Linking(Arc<AtomicUsize>),
-    /// The restore method fills `directory`. The present data, if any, have `expected` bytes.
+    /// The restore method is filling `directory`. `expected` is the size of the current data in bytes, if there is any.
     Restoring {
         directory: PathBuf,
         expected: Option<u64>,
     },
-    /// The server with this log replays WAL.
+    /// The server with this log file is replaying WAL.
     Recovering(PathBuf),
 }
 
@@ -32,7 +32,7 @@ impl Progress {
     }
 
     pub(super) fn say(&self, text: impl Into<String>) {
-        self.set(Activity::Doing(text.into()));
+        self.set(Activity::Text(text.into()));
     }
 
     pub(crate) fn clear(&self) {
@@ -49,7 +49,7 @@ impl Activity {
     /// Blocks.
     fn describe(self) -> Option<String> {
         match self {
-            Self::Doing(text) => Some(text),
+            Self::Text(text) => Some(text),
             Self::PgUpgrade(directory) => Some(format!("pg_upgrade: {}", pg_upgrade_step(&directory)?)),
             Self::Linking(files) => Some(format!("linking and unpacking: {} files", files.load(Ordering::Relaxed))),
             Self::Restoring { directory, expected } => {
@@ -71,7 +71,7 @@ fn pg_upgrade_step(directory: &Path) -> Option<String> {
     let logs = run.map_or_else(|| directory.to_owned(), |run| run.join("log"));
     let log = output::tail(&logs.join("pg_upgrade_internal.log"));
     log.lines().rev().find_map(|line| {
-        // The name of a step is padded with blanks, and its result is one word.
+        // A step's name is padded with spaces, and its result is one word.
         let (step, result) = line.split_once("   ")?;
         (!step.is_empty() && !result.trim().contains(' ')).then(|| step.to_owned())
     })

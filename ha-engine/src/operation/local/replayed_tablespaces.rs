@@ -1,7 +1,7 @@
-//! The only files that a recovery writes outside the work directory. All functions block.
+//! Handles replayed tablespaces, the only files that a recovery writes outside the work directory. All functions block.
 //!
-//! PostgreSQL replays `CREATE TABLESPACE` at the original path, even if another cluster has files there by now. The agent adopts or removes
-//! only a directory that the recovery has created.
+//! PostgreSQL replays `CREATE TABLESPACE` at the original path, even if another cluster has files there by then. The agent adopts or
+//! removes a directory only if the recovery has created it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,20 +12,21 @@ use super::swap::Places;
 use super::tree;
 use crate::postgres::datadir::{data_dir, volumes};
 
-/// Fails if the recovered data may share a directory with files that are not theirs.
+/// Fails if the recovered data may share a directory with unrelated files.
 pub(super) fn verify(places: &Places) -> Result<()> {
     for directory in directories(places, &[]) {
-        let doubt = match is_new(places, &directory) {
+        let problem = match is_new(places, &directory) {
             Some(true) => continue,
             Some(false) => "it existed before. If another cluster uses it, verify that cluster's data; otherwise move it away and retry",
             None => "the file system records no creation times to show that the directory is new; restore manually",
         };
-        bail!("the replay of CREATE TABLESPACE has written to {}, and {doubt}", directory.display());
+        bail!("the replay of CREATE TABLESPACE has written to {}, and {problem}", directory.display());
     }
     Ok(())
 }
 
-/// Removes what a discarded recovery has created. Its files on the `staged` volumes were renamed, so another cluster may have their path.
+/// Removes the directories that a discarded recovery has created. Skips the `staged` volumes: the recovery's files there were renamed, so
+/// another cluster may use the original path.
 pub(super) fn remove(places: &Places, staged: &[PathBuf]) -> io::Result<()> {
     for directory in directories(places, staged) {
         if is_new(places, &directory) == Some(true) {
@@ -41,7 +42,7 @@ fn directories(places: &Places, staged: &[PathBuf]) -> Vec<PathBuf> {
     replayed.flat_map(|volume| volumes::version_directories(&volume, major)).collect()
 }
 
-/// Whether `directory` was created during this restore. `None` if a file system does not record that.
+/// Whether `directory` was created during this restore. Returns `None` if a file system does not record creation times.
 fn is_new(places: &Places, directory: &Path) -> Option<bool> {
     Some(volumes::created(directory)? > volumes::created(&places.work)?)
 }

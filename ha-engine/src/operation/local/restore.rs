@@ -1,4 +1,4 @@
-//! The primary's part of a restore: its checks, and the way of the recovered data to the node's volumes.
+//! The primary's share of a restore: running the checks, and moving the recovered data to the node's volumes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -76,7 +76,7 @@ impl Node {
 
     pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, later: Option<Restored>, work: Work<'_>) -> Result<Vec<String>> {
         if later.is_none() && target.instant().is_some() {
-            // PostgreSQL reaches a time only when it sees a later commit. The switch flushes that.
+            // PostgreSQL reaches a target time only when it replays a later commit, so create one. The WAL switch flushes it.
             let mut connection = Login::of(&self.postgres).connect(None).await?;
             for sql in ["SET synchronous_commit = local; SELECT txid_current()", "SELECT pg_switch_wal()"] {
                 connection.query(sql, Deadline::after(QUERY)).await?;
@@ -95,7 +95,7 @@ impl Node {
         self.progress.say("writing the recovered data to disk");
         recovery.server.stop(work.cancel).await?;
 
-        let returning = self.on_disk(places_of_dropped_tablespaces).await?;
+        let returning = self.on_disk(dropped_tablespace_paths).await?;
         self.change_stage(|stage| stage.volumes.extend(returning.clone())).await?;
         self.on_disk(stage_volumes).await?;
         let returning: Vec<String> = returning.iter().map(|place| place.display().to_string()).collect();
@@ -103,7 +103,7 @@ impl Node {
         Ok(notes)
     }
 
-    /// A recovery of this primary's backup to `target`, on the `former` timeline or else the current one.
+    /// Prepares a recovery of this primary's backup to `target`, on the `former` timeline or else the current one.
     pub(super) async fn recovery_beside<'a>(
         &'a self,
         places: &'a Places,
@@ -132,7 +132,7 @@ impl Node {
         })
     }
 
-    /// Disables the subscriptions of the running primary, whose data are from an earlier time. Returns the note about that.
+    /// Disables the subscriptions of the running primary, whose data is from an earlier point in time. Returns a note about them.
     pub(crate) async fn disable_subscriptions(&self) -> Option<String> {
         let disabled = consumers::disable_subscriptions(&Login::of(&self.postgres)).await;
         disabled.unwrap_or_else(|error| Some(format!("disable all subscriptions yourself, because they would skip changes: {error:#}")))
@@ -142,8 +142,8 @@ impl Node {
         self.postgres.shutdown_position_if_clean().await.map(|position| position.final_lsn)
     }
 
-    /// Gives the configured users their current passwords. It copies the verifiers, because `pg_hba.conf` depends on their method, and
-    /// PgBouncer's user list on their salt.
+    /// Gives the configured users their current passwords. The verifiers are copied as they are, because `pg_hba.conf` depends on their
+    /// method, and PgBouncer's user list depends on their salt.
     async fn renew_roles(&self, connection: &mut Connection) -> Result<()> {
         let (settings, deadline) = (self.postgres.settings(), Deadline::after(QUERY));
         let users = &settings.postgresql.authentication;
@@ -165,7 +165,7 @@ impl Node {
     }
 }
 
-/// The repository from which the agent chooses the backup, unless a command does that.
+/// Returns the repository from which the agent chooses the backup, unless `quorate.restore_method` is set.
 pub(super) fn own_repository(work: Work<'_>) -> Option<&Repository> {
     work.settings.repository.as_ref().filter(|_| work.settings.restore_method.is_none())
 }
@@ -177,19 +177,19 @@ fn restore_method(work: Work<'_>) -> Result<&CommandLine> {
     )
 }
 
-/// The directory that the restored tablespace `link`, now in `restored`, has after the cutover. Blocks.
+/// Returns the directory that the tablespace `link`, currently in `restored`, will have after the cutover. Blocks.
 fn destination(places: &Places, link: &Path, restored: &Path) -> PathBuf {
     if !restored.starts_with(&places.work) {
-        // The recovery has replayed its creation.
+        // The recovery has replayed the tablespace's creation, so it is already at its original path.
         return restored.to_owned();
     }
-    // Nothing records where a dropped tablespace was.
+    // The former path of a dropped tablespace is not recorded anywhere.
     let oid = tree::name(link);
     fs::canonicalize(places.data.join("pg_tblspc").join(oid)).unwrap_or_else(|_| places.returned_tablespaces().join(oid))
 }
 
 /// Blocks.
-fn places_of_dropped_tablespaces(places: &Places) -> Result<Vec<PathBuf>> {
+fn dropped_tablespace_paths(places: &Places) -> Result<Vec<PathBuf>> {
     let live = places.volumes();
     let all = volumes::tablespace_links(&places.new_data()).into_iter().map(|(link, restored)| destination(places, &link, &restored));
     Ok(all.filter(|place| !live.contains(place)).collect())
@@ -216,7 +216,7 @@ fn stage_volumes(places: &Places) -> Result<()> {
     tree::sync(&places.work)
 }
 
-/// The space that an operation leaves to the running server.
+/// Returns the free space that an operation must leave for the running server.
 fn reserve(space: &Space) -> u64 {
     (space.used.saturating_add(space.available) / 20).clamp(64 * MIB, 1024 * MIB)
 }
@@ -230,11 +230,11 @@ pub(super) fn ensure_room(directory: &Path, bytes: u64) -> Result<()> {
 
 /// Fails unless the file system of the data directory can hold a second copy of all data. Blocks.
 pub(super) fn check_space(places: &Places) -> Result<()> {
-    let other_way = "or see \"Restore without room for a copy\" in the manual";
-    ensure_room(&places.data, places.size()).map_err(|error| anyhow!("{error}, {other_way}"))
+    let alternative = "or see \"Restore without room for a copy\" in the manual";
+    ensure_room(&places.data, places.size()).map_err(|error| anyhow!("{error}, {alternative}"))
 }
 
-/// Ends `recovery` before it fills the disk. A backup can be larger than the present data, and a full disk would stop the primary.
+/// Runs `recovery`, and aborts it before it fills the disk. A backup can exceed the current data, and a full disk would stop the primary.
 pub(super) async fn while_there_is_room<T>(places: &Places, recovery: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         recovered = recovery => recovered,

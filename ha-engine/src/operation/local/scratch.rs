@@ -1,4 +1,4 @@
-//! Runs the programs of an operation in a temporary directory, and ends those that an earlier step has left.
+//! Runs the programs of an operation in a temporary directory, and terminates any that remain from an earlier step.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,28 +19,28 @@ use crate::postgres::process::{processes, server_processes};
 use crate::postgres::{PROGRAM, blocking};
 use crate::stall::Stall;
 
-/// The variable by which the next agent finds the programs that outlived this one. Its value is the scratch directory.
+/// The environment variable by which the next agent process finds programs that outlived this one. Its value is the scratch directory.
 const TAG: &str = "QUORATE_SCRATCH";
 
 pub(super) const POLL: Duration = Duration::from_millis(25);
 
-/// How long the clean shutdown of a leftover server may make no progress, and how long the immediate one may take.
-const SHUTDOWN: Duration = Duration::from_secs(30);
+/// How long the fast shutdown of a leftover server may make no progress, and how long the immediate shutdown may take.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a private server may take to start on cleanly stopped data, or make no progress in its shutdown. It is `pg_ctl`'s default.
-const STUCK: Duration = Duration::from_secs(60);
+/// How long a private server may take to start on cleanly stopped data, or make no progress in its shutdown. This is `pg_ctl`'s default.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A directory for temporary data, and the way into the servers that run there.
+/// A directory for temporary data, and the connection details of the servers that run there.
 #[derive(Clone, Debug)]
 pub(super) struct Scratch {
     pub(super) directory: PathBuf,
-    /// Elsewhere, because the path of a socket must be short.
+    /// The socket directory. It is outside `directory`, because the path of a socket must be short.
     sockets: Arc<TempDir>,
     pub(super) user: String,
 }
 
 impl Scratch {
-    /// Its servers admit `user` without a password.
+    /// Prepares `directory`. The servers that run there accept `user` without a password.
     pub(super) async fn new(directory: &Path, user: &str) -> Result<Self> {
         let (directory, user) = (directory.to_owned(), user.to_owned());
         blocking(move || {
@@ -59,46 +59,46 @@ impl Scratch {
         self.sockets.path()
     }
 
-    pub(super) async fn run(&self, what: &str, program: Program, cancel: &Cancel) -> Result<Finished> {
-        run(&self.directory, what, program, cancel).await
+    pub(super) async fn run(&self, name: &str, program: Program, cancel: &Cancel) -> Result<Finished> {
+        run(&self.directory, name, program, cancel).await
     }
 
-    /// Runs a program that only prints something.
-    pub(super) async fn ask(&self, what: &str, program: Program) -> Result<Finished> {
-        Deadline::after(PROGRAM).bound("a program", self.run(what, program, &Cancel::never())).await?
+    /// Runs a short program that only prints information, with a timeout.
+    pub(super) async fn ask(&self, name: &str, program: Program) -> Result<Finished> {
+        Deadline::after(PROGRAM).bound("a program", self.run(name, program, &Cancel::never())).await?
     }
 }
 
-/// `program`, to be run in the scratch `directory`.
+/// Returns `program`, tagged and set up to run in the scratch `directory`.
 pub(super) fn tagged(directory: &Path, program: Program) -> Program {
-    // systemd must not take a server's exit for the agent's.
+    // Clear `NOTIFY_SOCKET`, so that systemd does not mistake a server's exit for the agent's.
     program.in_directory(directory).env(TAG, directory).env("NOTIFY_SOCKET", "")
 }
 
-/// Runs `program`, which errors call `what`, in the scratch `directory`.
-pub(super) async fn run(directory: &Path, what: &str, program: Program, cancel: &Cancel) -> Result<Finished> {
+/// Runs `program` in the scratch `directory`. Error messages refer to it as `name`.
+pub(super) async fn run(directory: &Path, name: &str, program: Program, cancel: &Cancel) -> Result<Finished> {
     let done = tagged(directory, program).run(cancel, None).await?;
-    ensure!(done.success(), "{what} exited with code {}: {}", done.code(), errors_in(&format!("{}\n{}", done.stdout, done.stderr)));
+    ensure!(done.success(), "{name} exited with code {}: {}", done.code(), errors_in(&format!("{}\n{}", done.stdout, done.stderr)));
     Ok(done)
 }
 
-/// The programs of the scratch `directory`. Blocks.
+/// Returns the PIDs of the programs that are tagged with the scratch `directory`. Blocks.
 pub(super) fn tagged_pids(directory: &Path) -> impl Iterator<Item = i32> {
     let tag = format!("{TAG}={}", directory.display());
     let has_tag = move |all: Vec<u8>| all.split(|byte| *byte == 0).any(|variable| variable == tag.as_bytes());
     processes::pids().filter(move |pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(&has_tag))
 }
 
-/// Runs `work`, which must be safe to drop, unless it gets stuck on a start or a shutdown of the server of one of `homes`.
-pub(super) async fn unless_stuck<T>(homes: &[&Path], work: impl Future<Output = Result<T>>) -> Result<T> {
+/// Runs `work`, and fails if the server of one of `data_dirs` stalls in a start or a shutdown. `work` must be safe to drop.
+pub(super) async fn unless_stuck<T>(data_dirs: &[&Path], work: impl Future<Output = Result<T>>) -> Result<T> {
     let watch = async {
-        let mut stall = Stall::new(STUCK);
+        let mut stall = Stall::new(STALL_TIMEOUT);
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let homes: Vec<PathBuf> = homes.iter().map(|home| home.to_path_buf()).collect();
-            let reading = blocking(move || homes.iter().find_map(|home| transition_of(home))).await;
+            let data_dirs: Vec<PathBuf> = data_dirs.iter().map(|data_dir| data_dir.to_path_buf()).collect();
+            let reading = blocking(move || data_dirs.iter().find_map(|data_dir| transition_of(data_dir))).await;
             if stall.has_stalled(reading) && reading.is_some() {
-                return anyhow!("a private server has made no progress in its start or shutdown for {} s", STUCK.as_secs());
+                return anyhow!("a private server has made no progress in its start or shutdown for {} s", STALL_TIMEOUT.as_secs());
             }
         }
     };
@@ -109,41 +109,41 @@ pub(super) async fn unless_stuck<T>(homes: &[&Path], work: impl Future<Output = 
     }
 }
 
-/// The PID of the server of `home` and the progress of its checkpointer, if it is starting or stopping. Blocks.
-fn transition_of(home: &Path) -> Option<(i32, Option<u64>)> {
-    let server = Process::owner_of(home)?;
-    let is_ready = PidFile::read(home)?.status.as_deref() == Some("ready");
+/// Returns the PID of the server of `data_dir` and the progress of its checkpointer, if the server is starting or stopping. Blocks.
+fn transition_of(data_dir: &Path) -> Option<(i32, Option<u64>)> {
+    let server = Process::owner_of(data_dir)?;
+    let is_ready = PidFile::read(data_dir)?.status.as_deref() == Some("ready");
     (!is_ready).then(|| (server.pid(), checkpointed_bytes(&server)))
 }
 
-/// Ends the programs and servers of the scratch `directory`, also those of a killed agent, and the server of `data`. An immediate
-/// shutdown would empty the unlogged tables of those data.
+/// Terminates the programs and servers of the scratch `directory`, including those of a killed agent, and the server of `data`. Tries a
+/// fast shutdown first, because an immediate shutdown would empty the unlogged tables in `data`.
 pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
-    let homes: Vec<PathBuf> = [directory.join("new"), directory.join("copy")].into_iter().chain(data.map(Path::to_owned)).collect();
-    let mut stall = Stall::new(SHUTDOWN);
+    let data_dirs: Vec<PathBuf> = [directory.join("new"), directory.join("copy")].into_iter().chain(data.map(Path::to_owned)).collect();
+    let mut stall = Stall::new(SHUTDOWN_TIMEOUT);
     let mut immediate: Option<Deadline> = None;
     loop {
         let stop = if immediate.is_some() { Signal::SIGQUIT } else { Signal::SIGINT };
-        let (directory, homes) = (directory.to_owned(), homes.clone());
+        let (directory, data_dirs) = (directory.to_owned(), data_dirs.clone());
         let left = blocking(move || {
-            let servers: Vec<Process> = homes.iter().filter_map(|home| Process::owner_of(home)).collect();
+            let servers: Vec<Process> = data_dirs.iter().filter_map(|data_dir| Process::owner_of(data_dir)).collect();
             let progress: Vec<u64> = servers.iter().filter_map(checkpointed_bytes).collect();
             let found: Vec<Process> = tagged_pids(&directory).filter_map(Process::of).chain(servers).collect();
-            found.iter().for_each(|process| end(process, stop));
+            found.iter().for_each(|process| terminate(process, stop));
             found.first().map(|first| (first.pid(), progress))
         });
         let Some((pid, progress)) = left.await else { return Ok(()) };
         ensure!(!immediate.is_some_and(Deadline::has_passed), "process {pid} of an earlier step does not end");
         if stall.has_stalled(progress) {
-            immediate.get_or_insert_with(|| Deadline::after(SHUTDOWN));
+            immediate.get_or_insert_with(|| Deadline::after(SHUTDOWN_TIMEOUT));
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
 /// Blocks.
-fn end(process: &Process, stop: Signal) {
-    // Its postmaster stops it, and reading a signal would look like progress.
+fn terminate(process: &Process, stop: Signal) {
+    // The postmaster stops its checkpointer. A signal from here would cause a read, which would look like progress.
     if is_checkpointer(process.pid()) && stop == Signal::SIGINT {
         return;
     }
@@ -151,7 +151,7 @@ fn end(process: &Process, stop: Signal) {
     process.signal(if server_processes::is_server(process.pid()) { stop } else { Signal::SIGKILL });
 }
 
-/// A private server has few buffers, so it never spends long in `fsync`. Blocks.
+/// Returns the I/O counter of the checkpointer. A private server has few buffers, so it never spends long in `fsync`. Blocks.
 fn checkpointed_bytes(server: &Process) -> Option<u64> {
     processes::bytes_moved(processes::child_pids(server.pid()).into_iter().find(|pid| is_checkpointer(*pid))?)
 }

@@ -1,5 +1,5 @@
-//! A private server: the node's own configuration, on other data or with other programs. No client, standby or archive can reach it, and it
-//! writes nothing of its own accord.
+//! A private server, which runs the node's own configuration on other data or with other programs. No client, standby or archive can reach
+//! it, and it runs no background jobs that write.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,27 +18,27 @@ use crate::postgres::process::postmaster::{PidFile, Process};
 use crate::postgres::process::runner::Program;
 use crate::postgres::{LocalPostgres, blocking, shown};
 
-/// It only names a socket in a private directory.
+/// The port number, which only determines the name of a socket in a private directory.
 const PORT: u16 = 50432;
 
-/// What differs from the node's configuration. These go on the command line, which overrides `postgresql.auto.conf`.
+/// The settings that differ from the node's configuration. They go on the command line, which overrides `postgresql.auto.conf`.
 const OVERRIDES: [&str; 5] = [
-    // Nothing reaches the server, and it reaches nothing.
+    // No incoming or outgoing connections.
     "listen_addresses= ssl=off archive_command= synchronous_standby_names= unix_socket_group=",
-    // Nothing writes. The apply workers of subscriptions are background workers too.
+    // No background writes. The apply workers of subscriptions are background workers too.
     "autovacuum=off max_worker_processes=0",
-    // It shares the host with the node's own server.
+    // The server shares the host's memory with the node's own server.
     "shared_buffers=128MB huge_pages=off",
-    // The agent reads its log.
+    // The agent parses the server's log.
     "logging_collector=off log_destination=stderr log_min_messages=warning log_statement=none lc_messages=C",
     "hot_standby=off restart_after_crash=off",
 ];
 
-/// These apply to each session, and so override the settings of a role or a database too.
+/// Per-session settings, by the first version that has them. They also override the settings of a role or a database.
 const SESSION_OVERRIDES: [(u32, &str); 3] =
     [(12, "statement_timeout=0"), (14, "idle_session_timeout=0"), (17, "transaction_timeout=0 event_triggers=off")];
 
-/// The recovery settings that have an effect if they are not empty. A restore sets its own in `postgresql.auto.conf`.
+/// The recovery settings that have an effect unless they are empty. A restore sets its own values in `postgresql.auto.conf`.
 const RECOVERY_SETTINGS: &str = "archive_cleanup_command recovery_end_command restore_command recovery_target recovery_target_lsn \
     recovery_target_name recovery_target_time recovery_target_xid";
 
@@ -47,7 +47,7 @@ pub(super) struct Server {
     pub(super) scratch: Scratch,
     pub(super) programs: Installation,
     pub(super) data: PathBuf,
-    /// The agent's parameters that this version accepts, and the names of the others.
+    /// The agent's parameters that this version accepts. `ignored` has the names of the others.
     pub(super) parameters: Parameters,
     pub(super) ignored: Vec<String>,
 }
@@ -90,7 +90,7 @@ impl Server {
         Ok(tokio::fs::write(self.conf(), text).await?)
     }
 
-    /// `None` if the files have an error, which a start reports better.
+    /// Returns the value of the setting `name`, or `None` if the files have an error. A start reports such an error more clearly.
     async fn value(&self, name: &str) -> Option<String> {
         let directory = shown(&self.scratch.directory);
         let places = [format!("-D{directory}"), format!("--data_directory={directory}"), format!("--config-file={}", shown(&self.conf()))];
@@ -98,8 +98,8 @@ impl Server {
         done.ok().map(|done| done.stdout.trim_end().to_owned())
     }
 
-    /// The server's options, in the shell syntax that `pg_ctl` and `pg_upgrade` expect. A server that `archives` keeps its WAL for the
-    /// node's archiver.
+    /// Returns the server's options, in the shell syntax that `pg_ctl` and `pg_upgrade` expect. If `archives` is set, the server keeps its
+    /// WAL for the node's archiver.
     pub(super) fn options(&self, archives: bool) -> String {
         let major = self.programs.major();
         let is_overridden = |name: &str| ["--listen_addresses=", "--port=", "--cluster_name="].iter().any(|own| name.starts_with(own));
@@ -128,7 +128,7 @@ impl Server {
         known.flat_map(|(_, settings)| settings.split(' ')).map(|setting| format!("-c {setting} ")).collect()
     }
 
-    /// `program` as a client of this server, or of one of a later version in the same directory.
+    /// Sets up `program` as a client of this server, or of a later version's server in the same scratch directory.
     pub(super) fn client(&self, program: Program) -> Program {
         let program = program.env("PGHOST", self.scratch.sockets()).env("PGPORT", PORT.to_string()).env("PGUSER", &self.scratch.user);
         program.env("PGHOSTADDR", "").env("PGOPTIONS", format!("{NEUTRAL_OPTIONS} {}", self.session_options())).env("LC_MESSAGES", "C")
@@ -141,12 +141,12 @@ impl Server {
         Login::new(target, &self.session_options())
     }
 
-    /// Starts it as `pg_upgrade` starts a new server. Its files must be synced afterwards if they are to last.
+    /// Starts the server as `pg_upgrade` starts a new server. `fsync` is off, so the caller must sync any files that it wants to keep.
     pub(super) async fn start_for_upgrade(&self, cancel: &Cancel) -> Result<()> {
         self.start(&format!("-b {}-c fsync=off", self.options(false)), cancel).await
     }
 
-    /// Waits until it has finished any recovery.
+    /// Starts the server, and waits until it has finished any recovery.
     pub(super) async fn start(&self, options: &str, cancel: &Cancel) -> Result<()> {
         let log = self.log();
         let options = format!("{options} -p {PORT} -k '{}'", self.scratch.sockets().display());

@@ -1,4 +1,4 @@
-//! Asks the running server what an operation must reproduce, refuse or report.
+//! Queries the running server for the properties that an operation must reproduce, refuse or report.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -10,12 +10,12 @@ use crate::postgres::client::connection::text_array;
 use crate::types::operation::request::Assessment;
 use crate::types::wal::{ARCHIVE_SLOT, CONFLICT_SLOT};
 
-const ORIGIN: &str = "SELECT rolname, rolcanlogin, pg_encoding_to_char(encoding), datcollate, datctype, \
+const INITDB_SETTINGS: &str = "SELECT rolname, rolcanlogin, pg_encoding_to_char(encoding), datcollate, datctype, \
     current_setting('data_checksums')::boolean, pg_size_bytes(current_setting('wal_segment_size')) >> 20, \
     current_setting('data_directory_mode') = '0750', current_setting('archive_mode') <> 'off' \
     FROM pg_roles r, pg_database WHERE r.oid = 10 AND datname = 'template0'";
 
-/// A query for the names of what a rehearsal does not show, and the refusal.
+/// The obstacles that a rehearsal does not detect. Each has a query that returns the offending names, and the error message.
 const UPGRADE_OBSTACLES: [(&str, &str); 3] = [
     ("SELECT gid FROM pg_prepared_xacts WHERE prepared < now() - interval '1 s'", "commit or roll back these prepared transactions"),
     (
@@ -29,7 +29,7 @@ const UPGRADE_OBSTACLES: [(&str, &str); 3] = [
     ),
 ];
 
-/// How the running cluster was created.
+/// The settings with which the running cluster was created.
 #[derive(Clone, Debug)]
 pub(super) struct Survey {
     /// The user that ran `initdb`.
@@ -41,28 +41,28 @@ pub(super) struct Survey {
 
 impl Survey {
     pub(super) async fn of(postgres: &LocalPostgres) -> Result<Self> {
-        let rows = Login::of(postgres).query(None, ORIGIN).await?;
-        let origin = rows.first().context("the cluster has no template0")?;
-        let user = text(origin, 0);
-        ensure!(origin.flag(1), "the role {user}, which created the cluster, cannot log in; give it LOGIN for the operation");
+        let rows = Login::of(postgres).query(None, INITDB_SETTINGS).await?;
+        let row = rows.first().context("the cluster has no template0")?;
+        let user = text(row, 0);
+        ensure!(row.flag(1), "the role {user}, which created the cluster, cannot log in; give it LOGIN for the operation");
         let options = [("username", 0), ("encoding", 2), ("lc-collate", 3), ("lc-ctype", 4), ("wal-segsize", 6)];
-        let options = options.map(|(name, column)| format!("--{name}={}", text(origin, column))).into_iter();
+        let options = options.map(|(name, column)| format!("--{name}={}", text(row, column))).into_iter();
         Ok(Self {
             user,
-            archives: origin.flag(8),
-            has_checksums: origin.flag(5),
-            options: options.chain(origin.flag(7).then(|| "--allow-group-access".to_owned())).collect(),
+            archives: row.flag(8),
+            has_checksums: row.flag(5),
+            options: options.chain(row.flag(7).then(|| "--allow-group-access".to_owned())).collect(),
         })
     }
 
-    /// The options with which `initdb` of version `major` makes a matching cluster.
+    /// Returns the options with which `initdb` of version `major` creates a matching cluster.
     pub(super) fn initdb_options(&self, major: u32) -> Vec<&str> {
         let checksums = if self.has_checksums { Some("--data-checksums") } else { (major >= 18).then_some("--no-data-checksums") };
         self.options.iter().map(String::as_str).chain(checksums).chain(["--locale=C", "--no-sync"]).collect()
     }
 }
 
-/// The physical slots that a cutover loses. The agents recreate their own and the permanent ones, and PostgreSQL its own.
+/// Lists the physical slots that a cutover loses. The agents recreate their own and the permanent slots, and PostgreSQL recreates its own.
 pub(super) async fn lost_physical_slots(login: &Login, members: &[String]) -> Result<Option<String>> {
     let own = members.iter().map(|name| dcs_core::keys::slot_name_from_member(name));
     let sql = format!(
@@ -78,16 +78,16 @@ pub(super) async fn assess_standby(login: &Login) -> Result<Assessment> {
     Ok(Assessment { losses: losses.collect(), ..Assessment::default() })
 }
 
-/// What the primary's catalogs say about an upgrade between these major versions.
+/// Checks the primary's catalogs for an upgrade between these major versions.
 pub(super) async fn assess_upgrade(login: &Login, (from, to): (u32, u32), members: &[String]) -> Result<Assessment> {
     let mut found = Assessment::default();
     found.losses.extend(lost_physical_slots(login, members).await?);
-    for (sql, what) in UPGRADE_OBSTACLES {
-        found.problems.extend(listing(what, &login.names(sql).await?));
+    for (sql, message) in UPGRADE_OBSTACLES {
+        found.problems.extend(listing(message, &login.names(sql).await?));
     }
     if from < KEEPS_SLOTS {
-        let what = "the positions and table lists of these subscriptions, which are disabled and must be created again";
-        found.losses.extend(listing(what, &login.names("SELECT subname FROM pg_subscription").await?));
+        let message = "the positions and table lists of these subscriptions, which are disabled and must be created again";
+        found.losses.extend(listing(message, &login.names("SELECT subname FROM pg_subscription").await?));
     }
     let statistics = if to >= 18 { "extended statistics" } else { "planner statistics" };
     found.losses.push(format!("the counters in the pg_stat views, and the {statistics} until the final ANALYZE"));

@@ -1,4 +1,4 @@
-//! Exchanges a node's data for new ones by renames, which can be repeated or reversed after a crash. All functions block.
+//! Exchanges a node's data for new data by renames, which can be repeated or reversed after a crash. All functions block.
 //!
 //! ```text
 //!   DATA.operation/new ─► DATA ─► DATA.operation/old, or DATA.former-TIME
@@ -20,20 +20,20 @@ use crate::postgres::datadir::{data_dir, volumes, wal};
 const NEW: &str = "quorate.new";
 const FORMER: &str = "quorate.former";
 
-/// Where the former data keep what they had on other volumes.
-const EVACUATED: &str = "quorate.volumes";
+/// The subdirectory of the former data that receives its files from other volumes.
+const FORMER_VOLUMES: &str = "quorate.volumes";
 
-/// The directories of an operation, which share the file system of the data.
+/// The directories of an operation, which are on the same file system as the data.
 #[derive(Clone, Debug)]
 pub(super) struct Places {
-    /// The data directory itself, if `data_dir` is a symbolic link.
+    /// The data directory, with symbolic links resolved.
     pub(super) data: PathBuf,
     pub(super) work: PathBuf,
     pub(super) rehearsal: PathBuf,
 }
 
 impl Places {
-    /// Also works while the data directory is renamed.
+    /// Derives the paths from `data_dir`. Also works while the data directory is renamed.
     pub(super) fn of(data_dir: &Path) -> Self {
         let mut data = without_trailing_slash(&std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()));
         for _ in 0..40 {
@@ -56,7 +56,7 @@ impl Places {
         self.work.join("bundle")
     }
 
-    /// The state of the table files before `pg_upgrade`.
+    /// Returns the path of the file that records the state of the table files before `pg_upgrade`.
     pub(super) fn snapshot(&self) -> PathBuf {
         self.work.join("tables")
     }
@@ -65,25 +65,25 @@ impl Places {
         self.work.join("tablespaces")
     }
 
-    /// Where a restore puts the tablespaces that have been dropped since its target.
+    /// Returns the directory in which a restore puts the tablespaces that have been dropped since its target.
     pub(super) fn returned_tablespaces(&self) -> PathBuf {
         beside(&self.data, "tablespaces")
     }
 
-    /// The directories with the databases of the old version `major`, after any number of an upgrade's renames.
+    /// Returns the directories with the databases of the old version `major`. Works after any number of an upgrade's renames.
     pub(super) fn old_tables(&self, volumes: &[PathBuf], major: u32) -> Vec<PathBuf> {
         let data = if self.linked_remains().exists() { self.linked_remains() } else { self.data.clone() };
         let parents = volumes.iter().flat_map(|volume| [volume.clone(), volume.join(FORMER)]);
         parents.flat_map(|parent| volumes::version_directories(&parent, Some(major * 10_000))).chain([data.join("base")]).collect()
     }
 
-    /// The bytes of the present data on all volumes.
+    /// Returns the size of the current data on all volumes, in bytes.
     pub(super) fn size(&self) -> u64 {
         let elsewhere = BTreeSet::from_iter(volumes::own_entries(&self.data, data_dir::major_version(&self.data)));
         elsewhere.iter().chain([&self.data]).map(|path| tree::size(path)).sum()
     }
 
-    /// Where the operation `id` keeps the former data.
+    /// Returns the path at which the operation `id` keeps the former data.
     pub(super) fn former(&self, id: u64) -> PathBuf {
         let time = jiff::Timestamp::from_second(i64::try_from(id).unwrap_or_default()).unwrap_or_default();
         beside(&self.data, &time.strftime("former-%Y%m%dT%H%M%SZ").to_string())
@@ -93,19 +93,19 @@ impl Places {
         links(&self.data).into_iter().map(|(_, volume)| volume).collect()
     }
 
-    /// The tablespaces outside the work directory that only the new data have.
+    /// Returns the tablespaces outside the work directory that only the new data has.
     pub(super) fn returning_volumes(&self) -> Vec<PathBuf> {
         let live = self.volumes();
         let linked = volumes::tablespace_links(&self.new_data()).into_iter().map(|(_, volume)| volume);
         linked.filter(|volume| !live.contains(volume) && !volume.starts_with(&self.work)).collect()
     }
 
-    /// Those of the present data and of the new ones.
+    /// Returns the volumes of both the current and the new data.
     pub(super) fn all_volumes(&self) -> BTreeSet<PathBuf> {
         self.volumes().into_iter().chain(self.returning_volumes()).collect()
     }
 
-    /// Refuses a layout that renames cannot exchange. Creates the rehearsal's directory.
+    /// Fails if the directory layout cannot be exchanged by renames. Creates the rehearsal's directory.
     pub(super) fn check(&self) -> Result<()> {
         let shown = self.data.display();
         // pg_upgrade and pg_ctl pass paths through a shell.
@@ -128,7 +128,7 @@ impl Places {
         Ok(())
     }
 
-    /// Refuses what a lost marker may have left, because that can be the only copy of the data.
+    /// Fails if there are leftovers of an operation whose marker was lost. They may be the only copy of the data.
     pub(super) fn check_leftovers(&self) -> Result<()> {
         for path in self.volumes().iter().map(|volume| volume.join(FORMER)).chain([self.linked_remains()]) {
             ensure!(!path.exists(), "{} is left from an earlier operation; remove it if you do not need it", path.display());
@@ -136,20 +136,20 @@ impl Places {
         Ok(())
     }
 
-    /// Refuses files of version `major` in the tablespaces, because a rollback removes such files.
+    /// Fails if a tablespace already has files of version `major`, because a rollback would remove them.
     pub(super) fn check_tablespaces(&self, major: u32) -> Result<()> {
         let found = self.volumes().iter().find_map(|volume| volumes::version_directories(volume, Some(major * 10_000)).pop());
         found.map_or(Ok(()), |path| Err(anyhow::anyhow!("{} is in the way of PostgreSQL {major}; move it away", path.display())))
     }
 
-    /// Moves the WAL of the new data to the volume of the present WAL.
+    /// Moves the WAL of the new data to the volume of the current WAL.
     pub(super) fn stage_wal(&self) -> Result<()> {
         let Some((_, volume)) = volumes::wal_link(&self.data) else { return Ok(()) };
         let wal = self.new_data().join("pg_wal");
         stage(&wal, &wal, &volume)
     }
 
-    /// Has the new data's files on `volume`, which the present data do not use, wait for the exchange.
+    /// Stages the new data's files on `volume` for the exchange. The current data must not use that volume.
     pub(super) fn stage_in_place(&self, volume: &Path) -> Result<()> {
         ensure!(!self.volumes().iter().any(|live| live == volume), "the recovery has written to the live tablespace {}", volume.display());
         tree::create(&volume.join(NEW))?;
@@ -159,14 +159,14 @@ impl Places {
         Ok(())
     }
 
-    /// Queues the WAL that the stopped server has not archived for the archiver of the restored data. Without it, no older backup could be
-    /// recovered to the new timeline, and the restore could not be taken back.
+    /// Queues the stopped server's unarchived WAL for the archiver of the restored data. Without that WAL, no older backup could be
+    /// recovered to the new timeline, and the restore could not be reverted.
     pub(super) fn hand_over_unarchived_wal(&self) -> Result<()> {
         let staged = volumes::wal_link(&self.data).map_or_else(|| self.new_data().join("pg_wal"), |(_, volume)| volume.join(NEW));
         for name in wal::ready(&self.data)?.intersection(&wal::files(&self.data)?) {
             let status = |suffix: &str| staged.join(format!("archive_status/{name}.{suffix}"));
             [staged.join(name), status("done")].iter().try_for_each(|path| tree::remove(path))?;
-            // Both servers would recycle a hard link.
+            // Copy the file, because both servers would recycle a hard link.
             let live = self.data.join("pg_wal");
             fs::copy(live.join(name), staged.join(name)).with_context(|| format!("cannot copy the unarchived WAL file {name}"))?;
             wal::mark(&self.data, name, wal::Status::Ready)?;
@@ -175,36 +175,37 @@ impl Places {
         Ok(())
     }
 
-    /// The renames that move the present data to `former`, and the new data, if any, into their place.
+    /// Plans the renames that move the current data to `former`, and the new data, if any, into its place.
     pub(super) fn exchange(&self, former: &Path) -> Result<Vec<Move>> {
         let mut moves = Vec::new();
         let own: BTreeSet<PathBuf> = volumes::own_entries(&self.data, data_dir::major_version(&self.data)).into_iter().collect();
         for volume in self.all_volumes() {
             tree::create(&volume.join(FORMER))?;
             for entry in own.iter().filter(|entry| entry.parent() == Some(&volume)) {
-                moves.push(planned(entry, volume.join(FORMER).join(tree::name(entry)))?);
+                moves.push(plan_move(entry, volume.join(FORMER).join(tree::name(entry)))?);
             }
             for entry in entries(&volume.join(NEW))? {
-                moves.push(planned(&entry, volume.join(tree::name(&entry)))?);
+                moves.push(plan_move(&entry, volume.join(tree::name(&entry)))?);
             }
         }
-        moves.push(planned(&self.data, former.to_owned())?);
+        moves.push(plan_move(&self.data, former.to_owned())?);
         if self.new_data().exists() {
-            moves.push(planned(&self.new_data(), self.data.clone())?);
+            moves.push(plan_move(&self.new_data(), self.data.clone())?);
         }
         Ok(moves)
     }
 
-    /// The rename after which the present data cannot be started. `pg_upgrade --link` makes the same one.
+    /// Plans the rename that prevents a start on the current data. `pg_upgrade --link` performs the same rename.
     pub(super) fn disabling(&self) -> Result<Move> {
-        planned(&self.data.join("global/pg_control"), self.data.join("global/pg_control.old"))
+        plan_move(&self.data.join("global/pg_control"), self.data.join("global/pg_control.old"))
     }
 
-    /// Removes what a stage without pending renames has left, and takes former data off the volumes, which a base backup needs empty.
+    /// Removes the leftovers of a stage that has no pending renames. Also moves former data off the volumes, because a base backup needs
+    /// them to be empty.
     pub(super) fn tidy(&self, stage: &Stage) -> Result<()> {
         let is_committed = stage.outcome == Outcome::Committed;
         if let Some(former) = stage.former.as_ref().filter(|_| is_committed) {
-            evacuate(former, &stage.volumes)?;
+            move_off_volumes(former, &stage.volumes)?;
         }
         for volume in &stage.volumes {
             [volume.join(NEW), beside(&volume.join(NEW), "partial")].iter().try_for_each(|path| tree::remove(path))?;
@@ -230,29 +231,29 @@ fn links(data: &Path) -> Vec<(PathBuf, PathBuf)> {
     volumes::wal_link(data).into_iter().chain(volumes::tablespace_links(data)).collect()
 }
 
-/// Moves `directory` of the new data to `volume`, where it waits for the exchange, and points their `link` there.
+/// Moves `directory` of the new data to `volume`, ready for the exchange, and points the new data's `link` to that volume.
 pub(super) fn stage(directory: &Path, link: &Path, volume: &Path) -> Result<()> {
     ensure!(!volume.join(NEW).exists(), "{} holds both WAL and a tablespace, or has a leftover `{NEW}`", volume.display());
     tree::transfer(directory, &volume.join(NEW))?;
     tree::relink(link, volume)
 }
 
-fn evacuate(former: &Path, volumes: &[PathBuf]) -> Result<()> {
+fn move_off_volumes(former: &Path, volumes: &[PathBuf]) -> Result<()> {
     for (link, volume) in links(former).iter().filter(|(_, volume)| volumes.contains(volume)) {
-        let place = Path::new(EVACUATED).join(tree::name(link));
-        tree::create(&former.join(EVACUATED))?;
+        let place = Path::new(FORMER_VOLUMES).join(tree::name(link));
+        tree::create(&former.join(FORMER_VOLUMES))?;
         tree::transfer(&volume.join(FORMER), &former.join(&place))?;
         tree::relink(link, &Path::new(if link.parent() == Some(former) { "" } else { ".." }).join(place))?;
     }
     Ok(())
 }
 
-fn planned(from: &Path, to: PathBuf) -> Result<Move> {
+fn plan_move(from: &Path, to: PathBuf) -> Result<Move> {
     let inode = from.symlink_metadata().with_context(|| format!("cannot find {}", from.display()))?.ino();
     Ok(Move { from: from.to_owned(), to, inode })
 }
 
-/// Carries out the renames that have not happened.
+/// Performs the renames that have not happened yet.
 pub(super) fn apply(moves: &[Move]) -> Result<()> {
     rename(moves.iter().map(|planned| (&*planned.from, &*planned.to, planned.inode)))
 }

@@ -1,7 +1,7 @@
-//! Proves that nothing has written to the table files that the old and the new version share.
+//! Verifies that no program has written to the table files that the old and the new version share.
 //!
-//! A write by the old version's server uses transaction IDs that the new version uses again. One by the new version's server makes the old
-//! data invalid. Neither reaches a standby. All functions block.
+//! A write by the old version's server uses transaction IDs that the new version will reuse. A write by the new version's server
+//! invalidates the old data. Neither write reaches a standby. All functions block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::tree;
 use crate::postgres::datadir::layout::sync_directory;
 
-/// Returns `DATABASE/FILE` of the catalogs that have been rewritten, and so have a file number like that of a table.
+/// Returns `DATABASE/FILE` for each catalog that has been rewritten, and so has a file number in the range of user tables.
 pub(super) const REWRITTEN_CATALOGS: &str = "SELECT d.oid || '/' || pg_relation_filenode(c.oid) FROM pg_class c, pg_database d \
     WHERE datname = current_database() AND c.oid < 16384 AND pg_relation_filenode(c.oid) >= 16384 AND c.oid NOT IN (2613, 2683)";
 
-/// PostgreSQL's own objects have lower numbers.
+/// The lowest file number of a user table. PostgreSQL's own objects have lower numbers.
 const FIRST_TABLE: u32 = 16384;
 
 /// `pg_largeobject` and its index, which hold user data.
@@ -34,7 +34,7 @@ pub(super) struct Snapshot {
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 struct TableFile {
-    /// `DATABASE/FILE`, which stays the same when the directories above are renamed.
+    /// `DATABASE/FILE`, which stays the same when the parent directories are renamed.
     name: String,
     inode: u64,
     bytes: u64,
@@ -42,12 +42,12 @@ struct TableFile {
 }
 
 impl Snapshot {
-    /// `roots` are `base` and the version's directories in the tablespaces.
+    /// Takes a snapshot of `roots`, which are `base` and the version's directories in the tablespaces.
     pub(super) fn take(roots: &[PathBuf], rewritten_catalogs: BTreeSet<String>) -> Result<Self> {
         Ok(Self { files: table_files(roots, &rewritten_catalogs)?, rewritten_catalogs })
     }
 
-    /// The agent that rolls back may be another one.
+    /// Writes the snapshot to disk, because another agent process may perform the rollback.
     pub(super) fn save(&self, path: &Path) -> Result<()> {
         let mut file = fs::File::create(path)?;
         file.write_all(&serde_json::to_vec(self)?)?;
@@ -62,7 +62,7 @@ impl Snapshot {
         }
     }
 
-    /// The files that were written, created or removed since.
+    /// Returns the files that were written, created or removed since the snapshot.
     pub(super) fn changes(&self, roots: &[PathBuf]) -> Result<Vec<String>> {
         let now = table_files(roots, &self.rewritten_catalogs)?;
         let mut names: Vec<String> = self.files.symmetric_difference(&now).map(|file| file.name.clone()).collect();
@@ -93,7 +93,7 @@ fn table_files(roots: &[PathBuf], rewritten_catalogs: &BTreeSet<String>) -> Resu
     Ok(files)
 }
 
-/// The 16384 of `16384_vm` or `16384.1`.
+/// Returns the file number in a name: 16384 for `16384_vm` or `16384.1`.
 fn file_number(path: &Path) -> Option<u32> {
     tree::name(path).split(['_', '.']).next()?.parse().ok()
 }

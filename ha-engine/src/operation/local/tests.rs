@@ -24,20 +24,20 @@ fn write(root: &Path, files: &str, content: &str) {
     }
 }
 
-/// The contents of all files below `root`, through links.
+/// Returns the contents of all files below `root`, following links.
 fn contents(root: &Path) -> BTreeMap<String, String> {
-    let (mut open, mut found) = (vec![root.to_owned()], BTreeMap::new());
-    while let Some(path) = open.pop() {
+    let (mut unvisited, mut found) = (vec![root.to_owned()], BTreeMap::new());
+    while let Some(path) = unvisited.pop() {
         match fs::read_to_string(&path) {
             Ok(text) => drop(found.insert(path.strip_prefix(root).unwrap().display().to_string(), text)),
-            Err(_) => open.extend(tree::entries(&path).unwrap()),
+            Err(_) => unvisited.extend(tree::entries(&path).unwrap()),
         }
     }
     found
 }
 
 #[test]
-fn an_exchange_is_reversed_or_completed_after_any_rename() {
+fn interrupted_exchange_can_be_reversed_or_completed() {
     let root = tempfile::tempdir().unwrap();
     let (root, segment) = (root.path(), "000000010000000000000001");
     let places = Places::of(&root.join("data"));
@@ -63,7 +63,7 @@ fn an_exchange_is_reversed_or_completed_after_any_rename() {
 }
 
 #[test]
-fn a_standby_keeps_its_own_tables_and_accepts_only_the_primarys_files() {
+fn unpack_links_own_tables_and_rejects_invalid_bundles() {
     let root = tempfile::tempdir().unwrap();
     let [old, new, own, built, file] = ["old", "new", "own", "built", "bundle"].map(|name| root.path().join(name));
     let tables = "base/5/1 base/5/1_fsm base/5/2 base/5/2_init";
@@ -89,7 +89,7 @@ fn a_standby_keeps_its_own_tables_and_accepts_only_the_primarys_files() {
 }
 
 #[test]
-fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
+fn equal_blocks_are_deduplicated_despite_crc_collision() {
     let root = tempfile::tempdir().unwrap();
     let [old, new, built, file] = ["old", "new", "built", "bundle"].map(|name| root.path().join(name));
     write(&old, "PG_VERSION base/1/1", "15");
@@ -109,7 +109,7 @@ fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
     bundle::unpack(&old, &built, &format(1), &file, &digest, &0.into()).unwrap();
     assert!(contents(&built) == contents(&new));
 
-    // Even with a matching checksum, damage must neither panic nor yield a short file.
+    // Even with a matching checksum, a damaged bundle must neither cause a panic nor produce a truncated file.
     let whole = fs::read(&file).unwrap();
     let first = whole.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     for damaged in [&whole[..whole.len() - 1], &whole[..first + 4], &[&whole[..first], &[0xff; 8], &whole[first + 8..]].concat()] {
@@ -125,18 +125,18 @@ fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
 }
 
 #[test]
-fn the_operators_files_are_carried_over() {
+fn operator_files_are_carried_over() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let kept = "backup_daily.sh conf.d/a.conf postgresql.conf quorate.yml server.key";
     write(old.path(), &format!("{kept} PG_VERSION backup_label.old postmaster.opts quorate.store"), "old");
     write(new.path(), "PG_VERSION conf.d/b.conf postgresql.conf recovery.signal", "new");
     tree::carry_over(old.path(), new.path()).unwrap();
-    let wanted: BTreeMap<_, _> = kept.split(' ').map(|file| (file, "old")).chain([("PG_VERSION", "new")]).collect();
-    assert_eq!(json!(contents(new.path())), json!(wanted));
+    let expected: BTreeMap<_, _> = kept.split(' ').map(|file| (file, "old")).chain([("PG_VERSION", "new")]).collect();
+    assert_eq!(json!(contents(new.path())), json!(expected));
 }
 
 #[test]
-fn the_list_of_outdated_indexes_stays_with_its_data() {
+fn outdated_index_list_is_not_carried_over() {
     for new_files in ["PG_VERSION", "PG_VERSION quorate.indexes"] {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         write(old.path(), "PG_VERSION quorate.indexes", "old");
@@ -148,7 +148,7 @@ fn the_list_of_outdated_indexes_stays_with_its_data() {
 }
 
 #[test]
-fn each_warning_of_pg_upgrade_is_passed_on_once_with_its_report() {
+fn pg_upgrade_warnings_are_listed_once_with_reports() {
     let directory = tempfile::tempdir().unwrap();
     write(directory.path(), "out/rels.txt", "In database: app\n  (oid=16400) public.login_lower\n");
     let output = "Performing Consistency Checks\n-----\nChecking cluster versions           ok\n\
@@ -169,7 +169,7 @@ fn each_warning_of_pg_upgrade_is_passed_on_once_with_its_report() {
 }
 
 #[test]
-fn a_marker_in_the_released_format_is_read_whole() {
+fn marker_in_the_released_format_round_trips() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");
     let stored = json!({
@@ -193,8 +193,9 @@ fn a_marker_in_the_released_format_is_read_whole() {
     assert!(Ledger::read(&data).unwrap_err().contains("data.cutover is damaged"));
 }
 
+/// The result is the same after any number of the exchange's renames.
 #[test]
-fn a_write_to_a_table_is_found_after_any_rename_and_one_to_a_catalog_is_not() {
+fn snapshot_detects_table_writes_and_ignores_catalogs() {
     let root = tempfile::tempdir().unwrap();
     let root = &root.path().canonicalize().unwrap();
     let places = Places::of(&root.join("data"));
@@ -207,10 +208,10 @@ fn a_write_to_a_table_is_found_after_any_rename_and_one_to_a_catalog_is_not() {
     Snapshot::take(&places.old_tables(&volumes, 15), ["5/17000".to_owned()].into()).unwrap().save(&places.snapshot()).unwrap();
     let changes = || Snapshot::load(&places.snapshot()).unwrap().unwrap().changes(&places.old_tables(&volumes, 15)).unwrap();
     let exchange = places.exchange(&places.linked_remains()).unwrap();
-    let after_each_rename = |wanted: &[&str]| {
+    let after_each_rename = |expected: &[&str]| {
         for done in 0..=exchange.len() {
             swap::apply(&exchange[..done]).unwrap();
-            assert_eq!(changes(), wanted, "after {done} renames");
+            assert_eq!(changes(), expected, "after {done} renames");
             swap::reverse(&exchange).unwrap();
         }
     };
@@ -219,7 +220,7 @@ fn a_write_to_a_table_is_found_after_any_rename_and_one_to_a_catalog_is_not() {
     fs::hard_link(root.join(tables[0]), places.new_data().join("linked")).unwrap();
     after_each_rename(&[]);
 
-    // A page is overwritten in place, so only the time shows it.
+    // PostgreSQL overwrites a page in place, so only the modification time reveals the write.
     fs::File::open(root.join(tables[0])).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     fs::remove_file(root.join(tables[1])).unwrap();
     write(root, &tables[2..].join(" "), "a longer file");
@@ -227,8 +228,8 @@ fn a_write_to_a_table_is_found_after_any_rename_and_one_to_a_catalog_is_not() {
 }
 
 #[test]
-fn only_a_target_that_was_released_before_the_source_is_called_older() {
-    for (old, new, error, wanted) in [
+fn hint_appears_only_for_older_target_minor_release() {
+    for (old, new, error, expected) in [
         (150_020, 180_006, "", Some("18.6 is an older minor release than 15.20 needs; install 18.7")),
         (150_020, 180_007, "", None),
         (150_018, 180_004, "", None),
@@ -236,19 +237,19 @@ fn only_a_target_that_was_released_before_the_source_is_called_older() {
         (180_007, 190_000, "unrecognized parameter", Some("19.0 may be an older minor release than 18.7 needs")),
     ] {
         let hint = minor_release_hint(old, new, error);
-        assert!(wanted.map_or(hint.is_none(), |text| hint.as_ref().is_some_and(|hint| hint.contains(text))), "{old} {new}: {hint:?}");
+        assert!(expected.map_or(hint.is_none(), |text| hint.as_ref().is_some_and(|hint| hint.contains(text))), "{old} {new}: {hint:?}");
     }
 }
 
 #[test]
-fn a_servers_error_is_quoted_with_its_cause_and_without_statements() {
+fn server_error_includes_cause_and_omits_statements() {
     let log = "12:00 LOG:  starting archive recovery\n12:00 DETAIL:  routine\nsh: 1: fetch: not found\n\
                12:01 FATAL:  cannot reach https://me:hunter2@host\n12:01 HINT:  Try later.\n12:01 STATEMENT:  SELECT 1";
     assert_eq!(output::errors_in(log), "sh: 1: fetch: not found; FATAL: cannot reach https://***@host; HINT: Try later.");
 }
 
 #[test]
-fn a_standby_links_a_tablespace_that_pg_upgrade_has_renumbered() {
+fn standby_links_tablespace_renumbered_by_pg_upgrade() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
     let [old, new, own, built, file] = ["old", "new", "own", "built", "bundle"].map(|name| root.join(name));

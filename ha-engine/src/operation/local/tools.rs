@@ -1,4 +1,4 @@
-//! Verifies that the programs which this node needs after an upgrade support the new version. None of them sees the repository.
+//! Verifies that the programs which this node needs after an upgrade support the new version. No check accesses the repository.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,12 +17,12 @@ use crate::postgres::{PROGRAM, blocking, shown};
 use crate::settings::{CommandLine, ReplicaMethod, repository};
 use crate::types::operation::request::Assessment;
 
-/// pgBackRest's exit codes for a control file that it does not know, and for a missing repository.
+/// pgBackRest's exit codes for a control file of an unknown version, and for a missing repository.
 const UNKNOWN_VERSION: i32 = 46;
 const NO_REPOSITORY: i32 = 103;
 
 impl Node {
-    /// Debian packages the server and `pg_basebackup` separately.
+    /// Checks that the `new` installation has every required program. Debian packages the server and `pg_basebackup` separately.
     pub(super) async fn assess_installation(&self, new: &Installation, found: &mut Assessment) {
         let settings = &self.postgres.settings().postgresql;
         let mut names = vec!["pg_ctl", "pg_controldata"];
@@ -54,7 +54,7 @@ impl Node {
             if new.code() == NO_REPOSITORY {
                 continue;
             }
-            // A fork of PostgreSQL needs `pg-version-force` for every version, and this trial has no configuration.
+            // Compare with the old version: a fork of PostgreSQL always needs `pg-version-force`, and this check uses no configuration.
             let old = read_control_file(&program, &std::path::absolute(self.postgres.data_dir())?, directory, work).await?;
             if new.code() == UNKNOWN_VERSION && old.code() != UNKNOWN_VERSION {
                 found.problems.push(format!(
@@ -69,7 +69,7 @@ impl Node {
         Ok(())
     }
 
-    /// The commands that archive, back up, restore or clone.
+    /// Returns the commands that archive, back up, restore or clone.
     async fn backup_commands(&self, work: Work<'_>) -> Result<Vec<String>> {
         let mut commands = Login::of(&self.postgres).names("SHOW archive_command").await?;
         commands.extend(self.postgres.restore_commands());
@@ -84,20 +84,21 @@ impl Node {
     }
 }
 
-/// The words of `commands` that name pgBackRest. Its directories have the same name, so a word must be a `program`.
+/// Returns the words of `commands` that name pgBackRest. Its directories have the same name, so a word must also pass `is_program`.
 fn pgbackrest_in(commands: &[String], is_program: impl Fn(&str) -> bool) -> BTreeSet<String> {
     let words = commands.iter().flat_map(|command| command.split(|letter: char| letter.is_whitespace() || "\"'`;&|()".contains(letter)));
     let has_name = |word: &&str| *word == repository::PROGRAM || (word.starts_with('/') && word.ends_with("/pgbackrest"));
     words.filter(has_name).filter(|word| is_program(word)).map(str::to_owned).collect()
 }
 
-/// `archive-get` reads the control file of `data` first, and then finds no repository in the scratch `directory`. It writes nothing.
+/// Makes pgBackRest read the control file of `data`. `archive-get` does that first, and then fails to find a repository in the scratch
+/// `directory`. It writes nothing.
 async fn read_control_file(program: &str, data: &Path, directory: &Path, work: Work<'_>) -> Result<Finished> {
-    let nowhere = shown(&directory.join("no-repository"));
+    let missing_path = shown(&directory.join("no-repository"));
     let trial = Program::new(program)
         .args(["--no-config", "--no-archive-async", "--stanza=quorate-rehearsal", "--repo1-type=posix"])
-        .args([format!("--repo1-path={nowhere}"), format!("--pg1-path={}", shown(data))])
-        .args(["archive-get", "000000010000000000000001", &nowhere]);
+        .args([format!("--repo1-path={missing_path}"), format!("--pg1-path={}", shown(data))])
+        .args(["archive-get", "000000010000000000000001", &missing_path]);
     Ok(scratch::tagged(directory, trial).run(work.cancel, Some(Deadline::after(PROGRAM))).await?)
 }
 
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pgbackrest_is_found_in_a_shell_command_but_not_in_its_options() {
+    fn pgbackrest_is_detected_as_program_but_not_as_argument() {
         for (command, expected) in [
             ("pgbackrest --stanza=main --repo1-path=/var/lib/pgbackrest archive-push %p", &["pgbackrest"][..]),
             ("sh -c 'test -e /etc/pgbackrest && /opt/bin/pgbackrest backup'", &["/opt/bin/pgbackrest"]),

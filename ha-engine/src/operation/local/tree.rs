@@ -1,4 +1,4 @@
-//! Lists, copies and moves directory trees. All functions block, and their errors name the path.
+//! Lists, copies and moves directory trees. All functions block, and their errors include the path.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -12,10 +12,10 @@ use crate::postgres::datadir::layout::{beside, sync_directory};
 use crate::postgres::datadir::markers::indexes;
 
 /// The entries of a data directory that PostgreSQL creates and that hold its data.
-const OF_POSTGRESQL: &str = "PG_VERSION base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial \
+const DATA_ENTRIES: &str = "PG_VERSION base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial \
     pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact";
 
-/// The entries that describe one set of data, or one run of its server.
+/// The entries that apply only to one copy of the data, or to one run of its server.
 const TRANSIENT: &str = "backup_label backup_label.old backup_manifest current_logfiles lost+found pg_upgrade_output.d postmaster.opts \
     postmaster.pid quorate.copied quorate.includes quorate.promoting quorate.store quorate.volumes recovery.signal tablespace_map \
     tablespace_map.old";
@@ -25,15 +25,15 @@ pub(super) fn name(path: &Path) -> &str {
 }
 
 pub(super) fn is_of_postgresql(path: &Path) -> bool {
-    OF_POSTGRESQL.split(' ').any(|known| known == name(path))
+    DATA_ENTRIES.split(' ').any(|known| known == name(path))
 }
 
-/// Whether the entry of a data directory stays with its data in a cutover.
+/// Whether this entry of a data directory stays with its data in a cutover.
 pub(super) fn belongs_to_data(path: &Path) -> bool {
     is_of_postgresql(path) || name(path) == indexes::FILE
 }
 
-/// The sorted entries of `directory`. A missing directory has none.
+/// Returns the sorted entries of `directory`. A missing directory has none.
 pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -44,7 +44,7 @@ pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The bytes of the files at and below `path`. Files may vanish meanwhile, and links are not followed.
+/// Returns the total size of the files at and below `path`. Tolerates files that vanish, and does not follow links.
 pub(super) fn size(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => entries(path).unwrap_or_default().iter().map(|entry| size(entry)).sum(),
@@ -57,7 +57,7 @@ pub(super) fn create(directory: &Path) -> Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).with_context(|| format!("cannot create {}", directory.display()))
 }
 
-/// Flushes the file system of `path`. That is much faster than a flush of each of its new files.
+/// Flushes the whole file system of `path`, which is much faster than flushing each new file.
 pub(super) fn sync(path: &Path) -> Result<()> {
     File::open(path).and_then(|file| Ok(nix::unistd::syncfs(file)?)).with_context(|| format!("cannot sync {}", path.display()))
 }
@@ -80,7 +80,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
             fs::DirBuilder::new().mode(found.mode() | 0o700).create(to)?;
         } else if found.is_file() && (found.len() < LARGE || fs::hard_link(from, to).is_err()) {
             fs::copy(from, to)?;
-            // PostgreSQL accepts a key that its group can read only if root owns it.
+            // PostgreSQL accepts a group-readable private key only if root owns it.
             if to.metadata()?.uid() != found.uid() {
                 fs::set_permissions(to, fs::Permissions::from_mode(found.mode() & 0o700))?;
             }
@@ -93,7 +93,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Moves a directory, also to another file system. A second call completes an interrupted one.
+/// Moves a directory, even to another file system. A second call completes an interrupted move.
 pub(super) fn transfer(from: &Path, to: &Path) -> Result<()> {
     if !to.exists() && fs::rename(from, to).is_err() {
         let partial = beside(to, "partial");
@@ -106,7 +106,7 @@ pub(super) fn transfer(from: &Path, to: &Path) -> Result<()> {
     Ok(remove(from)?)
 }
 
-/// Gives the data in `new` the configuration, certificates and other files of the operator that are in `old`.
+/// Copies the configuration, the certificates and the operator's other files from `old` to `new`.
 pub(super) fn carry_over(old: &Path, new: &Path) -> Result<()> {
     let is_transient = |path: &Path| TRANSIENT.split(' ').any(|known| known == name(path));
     for path in entries(new)?.iter().filter(|path| !belongs_to_data(path)) {

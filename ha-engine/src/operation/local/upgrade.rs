@@ -1,4 +1,4 @@
-//! One node's part of a major upgrade.
+//! One node's share of a major upgrade.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,24 +28,25 @@ use crate::types::observation::Monitor;
 use crate::types::operation::{Digest, Identity};
 use crate::types::page_format::PageFormat;
 
-/// The time limit of `quorate.upgrade_hook`. Clients are held meanwhile.
-const HOOK: Duration = Duration::from_secs(60);
+/// The timeout for `quorate.upgrade_hook`. Clients are held while the hook runs.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a standby that lacks WAL, or delays its replay, may make no progress before it counts as behind.
-const RECEIVE_STALL: Duration = Duration::from_secs(3);
+const RECEIVE_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for one that has received everything. A single record, such as that of `DROP DATABASE`, can take long.
-const REPLAY_STALL: Duration = Duration::from_secs(45);
+/// The stall timeout for a standby that has received all WAL. Replaying a single record, such as `DROP DATABASE`, can take a long time.
+const REPLAY_STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The same before the hold, where a query may hold the replay up.
-const EARLY_REPLAY_STALL: Duration = Duration::from_secs(10);
+/// The stall timeout for the replay before clients are held, when a query may still block the replay.
+const EARLY_REPLAY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A query holds the replay up, and the standby is about to stop anyway. Returns whether the replay is delayed on purpose.
-const FREE_REPLAY: &str = "SELECT current_setting('recovery_min_apply_delay') <> '0', pg_wal_replay_resume(), \
+/// Resumes the replay and terminates the sessions that could block it, since the standby is about to stop anyway. Returns whether the
+/// standby has an apply delay.
+const UNBLOCK_REPLAY: &str = "SELECT current_setting('recovery_min_apply_delay') <> '0', pg_wal_replay_resume(), \
     (SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
     WHERE datid IS NOT NULL AND backend_type <> 'walsender' AND application_name NOT LIKE 'Patroni%')";
 
-/// What the primary has prepared for `pg_upgrade`.
+/// The state that the primary has prepared for `pg_upgrade`.
 #[derive(Debug)]
 pub(crate) struct Prepared {
     conversion: Conversion,
@@ -53,7 +54,7 @@ pub(crate) struct Prepared {
     baseline: Baseline,
     /// The logical slots at the shutdown, unless `pg_upgrade` keeps them.
     slots: Vec<Slot>,
-    /// It keeps the server from stopping by itself after [`Node::await_consumers`].
+    /// A session that keeps the smart shutdown from completing after [`Node::await_consumers`].
     last_session: Option<Connection>,
 }
 
@@ -69,26 +70,27 @@ impl Node {
         Ok(Prepared { conversion, rewritten_catalogs, baseline, slots: Vec::new(), last_session: None })
     }
 
-    /// The conversion would fail for the same reasons, but only after the clients have waited.
+    /// Waits for the archiver and the logical consumers. The conversion would fail for the same reasons, but only after clients were held.
     pub(crate) async fn await_wal_readers(&self, prepared: &Prepared, cancel: &Cancel) -> Result<()> {
         while let Some(files) = self.watch_archiver().await?.into_result()? {
             tracing::info!("waiting for the archiver, which has {files} files left");
         }
-        // A short backlog can still have a file that takes long, or on which the archiver fails.
+        // Even a short backlog can contain a file that takes a long time, or on which the archiver fails.
         if let Some(file) = self.await_archiver(archiver::NEEDED).await? {
             archiver::Backlog::Stalled(file).into_result()?;
         }
         let mut connection = Login::of(&self.postgres).connect(None).await?;
         let mut connected = consumers::slots(&mut connection).await?;
         connected.retain(|slot| slot.is_active);
-        // A consumer that has connected since the check may be absent only for a moment when the primary stops.
+        // A slot whose consumer has connected since the check must be kept, even if it is briefly disconnected when the primary stops.
         locked(&self.expendable_slots).retain(|name| connected.iter().all(|slot| slot.name != *name));
         let behind = self.with_unread_changes(connected, prepared, &mut connection, cancel).await?;
         let slow = consumers::slow_consumers(&mut connection, behind, &self.progress).await?;
         consumers::ensure_none_late(&self.with_unread_changes(slow, prepared, &mut connection, cancel).await?)
     }
 
-    /// Some consumers confirm only the changes that they receive, and so never reach the end of the WAL.
+    /// Returns those of `slots` that have unread changes. Positions alone do not show that: some consumers confirm only the changes that
+    /// they receive, and so never reach the end of the WAL.
     async fn with_unread_changes(
         &self,
         slots: Vec<Slot>,
@@ -119,7 +121,7 @@ impl Node {
         if !prepared.slots.iter().any(|slot| slot.is_active) {
             return Ok(false);
         }
-        // The hook may need a session.
+        // Run `before_stop` first, because the hook may need to connect.
         self.postgres.call_before_stop(None).await;
         if let Err(error) = consumers::catch_up(&self.postgres, &mut connection, &mut prepared.slots, &self.progress, cancel).await {
             tracing::warn!("cannot wait for the consumers of the logical slots: {error:#}");
@@ -128,7 +130,7 @@ impl Node {
         Ok(true)
     }
 
-    /// Records that the old data are about to be disabled, and that the tablespaces get files of the new version.
+    /// Records that the old data is about to be disabled, and that the tablespaces are about to receive files of the new version.
     async fn begin_linking(&self, from: u32, to: u32) -> Result<()> {
         self.postgres.stop_archive_worker().await;
         let (disabling, volumes) =
@@ -178,7 +180,7 @@ impl Node {
         let Some(stage) = self.ledger().stage.filter(|stage| !stage.moves.is_empty()) else { return Ok(None) };
         let Some((from, _)) = stage.versions else { return Ok(None) };
         self.on_disk(move |places| {
-            // A standby has none, because it runs nothing on its files.
+            // A standby has no snapshot, because it runs no server on its files during the upgrade.
             let Some(snapshot) = Snapshot::load(&places.snapshot())? else { return Ok(None) };
             Ok(describe_changes(&snapshot.changes(&places.old_tables(&stage.volumes, from))?))
         })
@@ -195,7 +197,7 @@ impl Node {
         if !delay.is_ok_and(|delay| delay == ["0"]) {
             return;
         }
-        let mut stall = Stall::new(EARLY_REPLAY_STALL);
+        let mut stall = Stall::new(EARLY_REPLAY_STALL_TIMEOUT);
         while let Ok((Monitor::Standby(standby), _)) = self.postgres.ask_monitor(false, Deadline::after(PROGRAM)).await {
             if standby.replayed > checkpoint || standby.replay_paused || stall.has_stalled(standby.replayed) {
                 return;
@@ -211,19 +213,23 @@ impl Node {
 
     pub(crate) async fn await_replay(&self, shutdown: &Identity, cancel: &Cancel) {
         let mut reached = (Lsn::ZERO, Lsn::ZERO);
-        let mut stall = Deadline::after(RECEIVE_STALL);
+        let mut stall = Deadline::after(RECEIVE_STALL_TIMEOUT);
         while !stall.has_passed() && !cancel.is_cancelled() {
             if let Ok((Monitor::Standby(standby), _)) = self.postgres.ask_monitor(false, stall).await {
                 if standby.replayed.0 > shutdown.checkpoint {
                     return;
                 }
-                let freed = stall.bound("the standby's sessions", Login::of(&self.postgres).query(None, FREE_REPLAY)).await;
-                let is_delayed = matches!(freed, Ok(Ok(rows)) if rows.first().is_some_and(|row| row.flag(0)));
+                let unblocked = stall.bound("the standby's sessions", Login::of(&self.postgres).query(None, UNBLOCK_REPLAY)).await;
+                let is_delayed = matches!(unblocked, Ok(Ok(rows)) if rows.first().is_some_and(|row| row.flag(0)));
                 let received = standby.received;
                 if (received, standby.replayed) != reached {
                     reached = (received, standby.replayed);
                     self.show_replay(standby.replayed, Lsn(shutdown.checkpoint));
-                    stall = Deadline::after(if received.0 > shutdown.checkpoint && !is_delayed { REPLAY_STALL } else { RECEIVE_STALL });
+                    stall = Deadline::after(if received.0 > shutdown.checkpoint && !is_delayed {
+                        REPLAY_STALL_TIMEOUT
+                    } else {
+                        RECEIVE_STALL_TIMEOUT
+                    });
                 }
             }
             tokio::time::sleep(POLL).await;
@@ -282,6 +288,6 @@ impl Node {
         let program = program.env("QUORATE_OLD_VERSION", from.to_string()).env("QUORATE_NEW_VERSION", to.to_string());
         let directory = self.places().await.work;
         let run = scratch::run(&directory, name, program, work.cancel);
-        Deadline::after(HOOK).bound(name, run).await?.map(drop)
+        Deadline::after(HOOK_TIMEOUT).bound(name, run).await?.map(drop)
     }
 }

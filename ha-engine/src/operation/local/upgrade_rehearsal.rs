@@ -1,5 +1,5 @@
-//! Checks a major upgrade on one node. The primary also upgrades a copy of everything except the rows. All of this
-//! works on scratch data: it runs no hook, and writes to no archive or repository.
+//! Checks a major upgrade on one node. The primary also rehearses it on a copy of everything except the rows. All of this works on scratch
+//! data: it runs no hook, and writes to no archive or repository.
 //!
 //! `pg_upgrade --check` alone would miss, for example, a view on a removed catalog column.
 
@@ -26,17 +26,17 @@ use crate::postgres::preflight::{LIBRARIES, debian, why_unusable};
 use crate::postgres::{blocking, locked};
 use crate::types::operation::request::Assessment;
 
-/// What the hold takes besides `pg_upgrade` and the transfer of its files.
-const STOP_AND_START: Duration = Duration::from_secs(2);
+/// The time for which clients are held in addition to `pg_upgrade` and the transfer of its files.
+const STOP_AND_START_TIME: Duration = Duration::from_secs(2);
 
 /// PgBouncer's default `query_wait_timeout`, in seconds.
 const QUERY_WAIT_TIMEOUT: u64 = 120;
 
-/// The minor releases of one day. All supported versions get their later ones together too.
+/// Minor releases that were published on the same day. All supported versions also get their later minor releases together.
 const RELEASED_TOGETHER: [(u32, u32); 5] = [(14, 24), (15, 19), (16, 15), (17, 11), (18, 6)];
 
 impl Node {
-    /// Checks this node in the rehearsal's directory. The primary, which gets `members`, also rehearses.
+    /// Checks this node, in the rehearsal's directory. `members` is set only on the primary, which also rehearses the upgrade.
     pub(super) async fn assess_upgrade(&self, to: u32, members: Option<&[String]>, work: Work<'_>) -> Result<Assessment> {
         let old = self.installed(work).await?;
         ensure!(to > old.major(), "it runs PostgreSQL {}, and {to} is no later major version", old.major());
@@ -103,7 +103,7 @@ impl Node {
         ))
     }
 
-    /// [`Node::adopt`] unregisters the clusters whose files the node does not use.
+    /// Returns a note for each outdated Debian cluster whose files the node still uses. [`Node::adopt`] unregisters the others.
     async fn debian_notes(&self, to: u32) -> Vec<String> {
         let settings = self.postgres.settings();
         let name = settings.name.clone();
@@ -169,7 +169,7 @@ impl Node {
             bail!("{changes}; remove the library that does so from the configuration for the upgrade");
         }
 
-        let seconds = (began.elapsed().mul_f64(1.2) + STOP_AND_START).as_secs() + 1;
+        let seconds = (began.elapsed().mul_f64(1.2) + STOP_AND_START_TIME).as_secs() + 1;
         found.estimated_hold_seconds = Some(seconds);
         if seconds > QUERY_WAIT_TIMEOUT / 2 {
             found.notes.push(format!("PgBouncer disconnects held clients after `query_wait_timeout`, by default {QUERY_WAIT_TIMEOUT} s"));
@@ -180,8 +180,8 @@ impl Node {
         Ok(())
     }
 
-    /// Copies the roles and databases to the running server `copy`, in the way of `pg_upgrade`. That keeps the installed versions of the
-    /// extensions, the state of the subscriptions and the list of large objects.
+    /// Copies the roles and databases to the running server `copy`, in the same way as `pg_upgrade`. That preserves the installed versions
+    /// of the extensions, the state of the subscriptions and the list of large objects.
     async fn copy_schema(&self, copy: &Server, cancel: &Cancel) -> Result<()> {
         const DUMP: [&str; 5] = ["--binary-upgrade", "--no-tablespaces", "--no-password", "--no-sync", "--lock-wait-timeout=60s"];
         let Server { scratch, programs, .. } = copy;
@@ -212,7 +212,8 @@ impl Node {
     }
 }
 
-/// A minor release can change the catalogs in a way that the earlier minor releases of a later version reject.
+/// Returns a hint if `new` is an older minor release than `old` needs. A minor release can change the catalogs in a way that earlier minor
+/// releases of a later major version reject.
 pub(super) fn minor_release_hint(old: u32, new: u32, error: &str) -> Option<String> {
     let shown = |version: u32| format!("{}.{}", version / 10_000, version % 10_000);
     let anchor = |version: u32| RELEASED_TOGETHER.iter().find(|(major, _)| *major == version / 10_000).map(|(_, minor)| *minor);

@@ -20,18 +20,18 @@ use crate::postgres::process::runner::{Program, RunError};
 use crate::settings::CommandLine;
 use crate::settings::repository::PROGRAM;
 
-/// How many lines explain a failure, if none is marked as an error.
-const UNMARKED_LINES: usize = 3;
+/// The number of final output lines that are quoted for a failure, if no line is marked as an error.
+const FALLBACK_LINES: usize = 3;
 
-/// The longest error and the longest line of progress, in characters.
-const ERROR_LENGTH: usize = 1200;
-const PROGRESS_LENGTH: usize = 160;
+/// The maximum lengths of an error message and of a progress line, in characters.
+const MAX_ERROR_LENGTH: usize = 1200;
+const MAX_PROGRESS_LENGTH: usize = 160;
 
 #[async_trait]
 impl Tool for Node {
     async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()> {
         self.end_backup().await?;
-        // pgBackRest compares the directory with the server's own spelling of it.
+        // pgBackRest compares this path with the server's `data_directory`, so use the server's exact spelling.
         let data_dir = Login::of(&self.postgres).names("SHOW data_directory").await?.concat();
         let mut program = Program::new(&command.program).args(&command.arguments).observed_by(Arc::clone(&self.backup_output));
         program = program.env("PGDATA", &data_dir).env("QUORATE_FIRST_BACKUP", if is_first { "true" } else { "false" });
@@ -67,7 +67,7 @@ impl Tool for Node {
     }
 
     fn backup_progress(&self) -> Option<String> {
-        self.backup_output.last().map(|line| self.without_password(&line).chars().take(PROGRESS_LENGTH).collect())
+        self.backup_output.last().map(|line| self.without_password(&line).chars().take(MAX_PROGRESS_LENGTH).collect())
     }
 
     fn clear_backup_progress(&self) {
@@ -80,34 +80,34 @@ impl Tool for Node {
 }
 
 impl Node {
-    /// The path that marks this node's backup processes. No such directory exists.
+    /// Returns the path that tags this node's backup processes. The directory does not exist.
     fn backup_tag(&self) -> Result<PathBuf> {
         Ok(beside(&std::path::absolute(self.postgres.data_dir()).context("the data directory has no path")?, "backup"))
     }
 
-    /// `text` on one line, without the credentials that the command has inherited or received.
+    /// Returns `text` on one line, without the credentials that the command has inherited or received.
     fn without_password(&self, text: &str) -> String {
-        on_one_line(text, libpq_variables(&self.postgres.target())).chars().take(ERROR_LENGTH).collect()
+        on_one_line(text, libpq_variables(&self.postgres.target())).chars().take(MAX_ERROR_LENGTH).collect()
     }
 }
 
-/// The environment with which a libpq program logs in to `target`.
+/// Returns the environment variables with which a libpq program connects to `target`.
 fn libpq_variables(target: &Target) -> Vec<(String, String)> {
     let mut keywords = vec![("port", target.port.to_string()), ("user", target.user_name()), ("database", target.dbname.clone())];
     keywords.extend(target.hosts.first().map(|host| ("host", host.clone())));
     keywords.extend(target.password.as_ref().map(|password| ("password", password.expose().to_owned())));
-    // libpq has no variable for the password of a key.
+    // libpq has no environment variable for the password of a private key.
     keywords.extend(target.tls.iter().filter(|(keyword, _)| *keyword != "sslpassword").map(|(keyword, value)| (&**keyword, value.clone())));
     keywords.into_iter().map(|(keyword, value)| (format!("PG{}", keyword.replace('_', "").to_ascii_uppercase()), value)).collect()
 }
 
-/// The output from its first error on, which includes the tool's hints, or else its end.
+/// Returns the output from the first error on, which includes the tool's hints. Without an error line, returns the last lines.
 fn explanation(lines: &[String]) -> String {
     if lines.is_empty() {
         return "it printed nothing".to_owned();
     }
     let is_error = |line: &String| ["ERROR", "FATAL", "error:"].iter().any(|mark| line.contains(mark));
-    let first = lines.iter().position(is_error).unwrap_or(lines.len().saturating_sub(UNMARKED_LINES));
+    let first = lines.iter().position(is_error).unwrap_or(lines.len().saturating_sub(FALLBACK_LINES));
     let is_routine = |line: &&String| line.contains(" INFO: ");
     let rest = lines[first + 1..].iter().filter(|line| !is_routine(line));
     rest.fold(lines[first].clone(), |text, line| text + " " + line)
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explanation_begins_at_the_first_error() {
+    fn explanation_starts_at_first_error() {
         for (output, expected) in [
             ("", "it printed nothing"),
             ("copied a\nERROR: [055]: no stanza\nHINT: create it\nP00 INFO: end", "ERROR: [055]: no stanza HINT: create it"),

@@ -1,4 +1,4 @@
-//! Recovers the backup of a lost cluster beside an empty data directory.
+//! Recovers the backup of a lost cluster next to an empty data directory.
 
 use std::fs;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::postgres::process::runner::Program;
 use crate::settings::{EffectiveSettings, RecoverySettings};
 use crate::types::operation::request::RecoveryTarget;
 
-/// The node's settings under the dynamic configuration that a backup has, if it has one.
+/// A function that returns the node's settings under a backup's dynamic configuration, or under the default one for `None`.
 pub(crate) type Preview<'a> = &'a (dyn Fn(Option<Map<String, Value>>) -> Result<Arc<EffectiveSettings>> + Sync);
 
 impl Node {
@@ -35,7 +35,7 @@ impl Node {
         self.on_disk(move |places| Ok(!has_stage && data_dir::is_empty(&places.data)?)).await
     }
 
-    /// Leaves verified and stopped data for [`Node::install_recovered`]. Returns their dynamic configuration, and notes for the operator.
+    /// Leaves verified, stopped data for [`Node::install_recovered`]. Returns its dynamic configuration, and notes for the operator.
     pub(crate) async fn recover_lost_cluster(
         &self,
         settings: &RecoverySettings,
@@ -61,7 +61,7 @@ impl Node {
     ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
         scratch::sweep(&places.work, None).await?;
         let programs = self.configured_programs().await?;
-        // The backup may lack the agent's own superuser.
+        // The backup may lack the agent's own superuser, so connect as the bootstrap superuser.
         let bootstrap_superuser = self.postgres.bootstrap_superuser();
         let scratch = Scratch::new(&places.work, bootstrap_superuser.username.as_deref().unwrap_or("postgres")).await?;
         if let Some(command) = &settings.precondition {
@@ -69,7 +69,7 @@ impl Node {
         }
         let target = settings.target_time.clone().map(RecoveryTarget::Time);
         let lost = until_cancelled(work.cancel, self.open_source(places, settings, programs.major(), work)).await??;
-        let provisional = self.stand_in(places, &*preview(None)?);
+        let provisional = self.postgres_for_recovered_data(places, &*preview(None)?);
         let mut recovery = Recovery {
             purpose: Purpose::NewCluster,
             postgres: &provisional,
@@ -77,7 +77,7 @@ impl Node {
             work,
             places,
             server: Server::configure(&provisional, &scratch, &programs, &places.new_data()).await?,
-            // The node's archiver then gets the history file and the first WAL of the new timeline.
+            // With archiving on, the node's archiver later receives the history file and the first WAL of the new timeline.
             archives: work.settings.takes_backups(),
             source: Source::Method(&settings.method),
             target: target.as_ref(),
@@ -93,9 +93,9 @@ impl Node {
         let control = backup.control.clone();
         let backup_start = backup.start_time()?;
 
-        // The replay may need the backup's libraries and limits.
+        // Configure the server again, because the replay may need the backup's libraries and limits.
         let cached = self.on_disk(|places| Ok(saved_config::of_backup(&places.new_data()))).await?;
-        let postgres = self.stand_in(places, &*preview(cached.clone())?);
+        let postgres = self.postgres_for_recovered_data(places, &*preview(cached.clone())?);
         let server = Server::configure(&postgres, &scratch, &programs, &places.new_data()).await?;
         let mut recovery = Recovery { postgres: &postgres, server, ..recovery };
         let mut recovered = recovery.complete(backup).await?;
@@ -132,8 +132,8 @@ impl Node {
         Ok((document, notes))
     }
 
-    /// Describes the recovered data to the code that configures a server. It never runs one.
-    fn stand_in(&self, places: &Places, settings: &EffectiveSettings) -> Arc<LocalPostgres> {
+    /// Returns a `LocalPostgres` that points to the recovered data. It is used only to generate a configuration, and never runs a server.
+    fn postgres_for_recovered_data(&self, places: &Places, settings: &EffectiveSettings) -> Arc<LocalPostgres> {
         let mut settings = settings.clone();
         if settings.postgresql.config_dir == settings.postgresql.data_dir {
             settings.postgresql.config_dir = places.new_data();
@@ -142,11 +142,11 @@ impl Node {
         LocalPostgres::new(Arc::new(settings), Arc::clone(&self.postgres.clock))
     }
 
-    /// Makes the recovered data the node's. The engine must be suspended.
+    /// Moves the recovered data into the node's data directory. The engine must be suspended.
     pub(crate) async fn install_recovered(&self) -> Result<()> {
         self.on_disk(|places| {
             let recovered = places.new_data();
-            // They describe the lost node and its store.
+            // These markers describe the lost node and its store.
             for marker in [Marker::Store, Marker::Clone, Marker::Promotion] {
                 marker.remove(&recovered)?;
             }
@@ -166,7 +166,7 @@ impl Node {
         scratch::sweep(&self.places().await.work, None).await
     }
 
-    /// Removes what a recovery from a catalogue has kept for its next attempt, if there is anything.
+    /// Removes the files that a recovery from a catalogue has kept for its next attempt, if there are any.
     pub(crate) async fn discard_attempt(&self) -> Result<()> {
         let has_attempt = tokio::fs::try_exists(self.places().await.work.join(source::CONFIGURATION)).await.unwrap_or_default();
         if has_attempt && self.ledger().stage.is_none() { self.discard_recovered().await } else { Ok(()) }

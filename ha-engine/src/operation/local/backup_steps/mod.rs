@@ -1,4 +1,4 @@
-//! The local work for backups: taking one, rehearsing its restore, and creating a cluster from one.
+//! The local steps for backups: taking a backup, rehearsing its restore, and creating a cluster from it.
 
 mod command;
 mod lost_cluster_restore;

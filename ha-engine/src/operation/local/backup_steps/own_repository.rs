@@ -1,4 +1,4 @@
-//! The node's own repository: its configuration file, the primary's view of it, and the backups that go there.
+//! The node's own repository: its configuration file, the primary's view of it, and the backups that are written to it.
 
 use std::collections::BTreeSet;
 
@@ -20,35 +20,35 @@ use crate::settings::Repository;
 use crate::settings::repository::Server;
 use crate::types::backup::Taken;
 
-/// Where the primary is in the WAL.
+/// The primary's position in the WAL.
 #[derive(Clone, Debug)]
 pub(in crate::operation) struct Position {
     pub(in crate::operation) system_id: u64,
     pub(in crate::operation) timeline: u32,
     pub(in crate::operation) history: Vec<HistoryLine>,
     pub(in crate::operation) segments: Segments,
-    /// The number of the first segment that may still wait for the archiver.
+    /// The number of the first segment that may still be waiting for the archiver.
     pub(in crate::operation) archived_until: u64,
 }
 
 impl Position {
-    /// `None` unless the repository knows this system.
+    /// Returns the primary's branch of `catalogue`, or `None` if the repository does not have this system.
     pub(in crate::operation) fn branch<'a>(&self, catalogue: &'a Catalogue) -> Option<Branch<'a>> {
         Some(Branch::with_history(catalogue, catalogue.system(self.system_id)?, self.timeline, self.history.clone()))
     }
 }
 
-/// What the agent knows about its own repository.
+/// The agent's in-memory state for its own repository.
 #[derive(Debug, Default)]
 pub(in crate::operation::local) struct Own {
     /// The tool, and the configuration that was last written for it.
     tool: tokio::sync::Mutex<Option<(PgBackRest, String)>>,
-    /// The backups that a restore has found damaged, until the repository records that.
+    /// The backups that a restore has found to be damaged, and that the repository does not mark as damaged yet.
     damaged: std::sync::Mutex<BTreeSet<String>>,
 }
 
 impl Node {
-    /// pgBackRest for this node's `repository`, with an up-to-date configuration file.
+    /// Returns the pgBackRest wrapper for this node's `repository`, after bringing its configuration file up to date.
     pub(in crate::operation) async fn pgbackrest(&self, repository: &Repository) -> Result<PgBackRest> {
         let settings = self.postgres.settings();
         let data_dir = std::path::absolute(&settings.postgresql.data_dir)?;
@@ -72,7 +72,7 @@ impl Node {
         Ok(tool)
     }
 
-    /// The catalogue of this node's repository, with the damage that it does not record yet.
+    /// Returns the catalogue of this node's repository, including the damage that is not recorded there yet.
     pub(in crate::operation) async fn catalogue(&self, tool: &PgBackRest) -> Result<Catalogue> {
         let mut catalogue = tool.catalogue().await?;
         let damaged = self.damaged_backups();
@@ -101,7 +101,7 @@ impl Node {
         Ok(())
     }
 
-    /// Read it before the catalogue, so that the listing has every segment that counts as archived.
+    /// Returns the primary's position. Call it before reading the catalogue, so that the listing has every segment that counts as archived.
     pub(in crate::operation) async fn wal_position(&self) -> Result<Position> {
         let (timeline, lsn) = self.position().await?;
         let id = Login::of(&self.postgres).names("SELECT system_identifier FROM pg_control_system()").await?.concat();
@@ -123,31 +123,31 @@ impl Node {
         })
     }
 
-    /// The timeline that a recovery of the cluster on the `own` branch would follow.
+    /// Returns the timeline that a recovery of the cluster on the `own` branch would follow.
     pub(in crate::operation) async fn latest_timeline(&self, tool: &PgBackRest, own: &Branch<'_>) -> Result<Result<u32, Ambiguous>> {
         let last_commits = tool.last_commits(own.catalogue.suspects(own.system), &self.places().await.data).await?;
         Ok(own.catalogue.latest_timeline(own.system, &last_commits))
     }
 
-    /// Why a database of this size could not be restored beside the data.
+    /// Returns the reason why a database of this size could not be restored next to the current data, if there is one.
     pub(in crate::operation) async fn lack_of_space(&self, bytes: u64) -> Option<String> {
-        // A running restore uses that space.
+        // A running restore is already using that space.
         if self.ledger().stage.is_some() {
             return None;
         }
         self.on_disk(move |places| restore::ensure_room(&places.data, bytes)).await.err().map(|error| error.to_string())
     }
 
-    /// Makes sure that the stanza accepts this primary's WAL. Returns the catalogue.
+    /// Ensures that the stanza accepts this primary's WAL. Returns the catalogue.
     pub(in crate::operation) async fn prepare_stanza(&self, tool: &PgBackRest, system_id: u64, may_create: bool) -> Result<Catalogue> {
         let catalogue = self.catalogue(tool).await?;
         let repository = &tool.repository;
         let action = match catalogue.systems.last() {
             Some(current) if current.id == system_id => return Ok(catalogue),
             None if may_create => "stanza-create",
-            // A new stanza would hide a missing mount.
+            // Creating a new stanza would hide a missing mount.
             None => bail!("{repository} has no backup.info for {}: {}", repository.stanza, tool.missing_stanza_remedy()),
-            // The coordinator of an upgrade has switched the stanza, and was lost before it could switch back.
+            // The coordinator of an upgrade has switched the stanza, and failed before it could switch back.
             Some(current) if catalogue.system(system_id).is_some() && current.wal.is_empty() => "stanza-upgrade",
             Some(current) => bail!(
                 "the stanza {} in {repository} belongs to another database system, of PostgreSQL {}. After a manual upgrade, run `{}`; \
@@ -163,9 +163,10 @@ impl Node {
 
     /// Takes a backup with these `options`, and verifies that the repository has it.
     pub(in crate::operation) async fn take_backup(&self, tool: &PgBackRest, before: &Catalogue, options: Vec<String>) -> Result<Taken> {
-        // The repository has just responded. An archiver that still skipped it would sleep for as long as the backup waits for its WAL.
+        // The repository has just responded, so clear the timeout marker. An archiver that still skipped the repository would sleep for
+        // as long as the backup waits for its WAL.
         let _ = tokio::fs::remove_file(self.postgres.data_dir().join(PUSH_TIMED_OUT)).await;
-        // pgBackRest compares the directory with the server's own spelling of it.
+        // pgBackRest compares this path with the server's `data_directory`, so use the server's exact spelling.
         let data_dir = Login::of(&self.postgres).names("SHOW data_directory").await?.concat();
         let fixed = ["--repo=1", "--no-expire-auto", "--log-level-console=detail", "backup"].map(str::to_owned);
         let server = [format!("--pg1-path={data_dir}"), format!("--pg1-port={}", self.postgres.target().port)];
@@ -187,7 +188,7 @@ impl Node {
         Ok(Taken { label: Some(new.label.clone()), damage })
     }
 
-    /// With a full or read-only repository, pgBackRest reports only that the archiver is late.
+    /// Adds the archiver's error to an archive timeout. With a full or read-only repository, pgBackRest reports only the timeout.
     async fn with_archiver_error(&self, error: anyhow::Error) -> anyhow::Error {
         const ARCHIVE_TIMEOUT: &str = "[082]";
         match tokio::fs::read_to_string(self.postgres.data_dir().join(ARCHIVER_ERROR)).await {

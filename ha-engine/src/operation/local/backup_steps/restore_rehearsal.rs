@@ -1,7 +1,7 @@
-//! Rehearses a restore of the latest backup, with nothing but the repository.
+//! Rehearses a restore of the latest backup, using only the repository.
 //!
 //! Without a target, a recovery would end at the first gap in the archive and report no error. The rehearsal therefore marks the end of the
-//! WAL with a restore point, and must reach that.
+//! WAL with a restore point, and must reach that point.
 
 use anyhow::{Result, ensure};
 use tokio::time::Instant;
@@ -15,7 +15,7 @@ use crate::operation::until_cancelled;
 use crate::types::operation::request::RecoveryTarget;
 
 impl Node {
-    /// Returns the report. The caller removes the copy with the stage.
+    /// Runs the rehearsal and returns its report. The restored copy is removed when the caller closes the stage.
     pub(crate) async fn rehearse_restore(&self, id: u64, work: Work<'_>) -> Result<Vec<String>> {
         let name = format!("quorate_rehearsal_{id}");
         let target = RecoveryTarget::Name(name.clone());
@@ -29,7 +29,7 @@ impl Node {
             recovery.run_method().await?;
             let restore_time = began.elapsed();
 
-            // Only now is the point certain to follow the restored backup.
+            // Create the restore point only after the restore, so that it is certain to follow the restored backup.
             let marked_at = self.postgres.clock.wall();
             until_cancelled(work.cancel, self.archive_restore_point(&name)).await??;
 
@@ -54,7 +54,7 @@ impl Node {
         Ok(report)
     }
 
-    /// If the archiver stalls, the recovery shows how far the archive reaches.
+    /// Creates a restore point and waits until it is archived. After a stall, the recovery shows how far the archive reaches.
     async fn archive_restore_point(&self, name: &str) -> Result<()> {
         let login = Login::of(&self.postgres);
         login.query(None, &format!("SELECT pg_create_restore_point('{name}')")).await?;

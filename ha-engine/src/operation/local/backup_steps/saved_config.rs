@@ -1,8 +1,8 @@
-//! Keeps the dynamic configuration with the backups and the archive.
+//! Stores the dynamic configuration in the backups and the archive.
 //!
-//! Each backup has the agent's cache file. For later changes, the primary writes the document to a setting of `template0`, which reaches the
-//! archive with the WAL and applies to no session. Every role can read that catalog, so the value is encrypted. The key derives from a
-//! random number in the control file, which all physical copies share.
+//! Each backup contains the agent's cache file. For later changes, the primary writes the document to a setting of `template0`, which
+//! reaches the archive with the WAL and applies to no session. Every role can read that catalog, so the value is encrypted. The key is
+//! derived from a random number in the control file, which all physical copies share.
 
 use std::fs;
 use std::path::Path;
@@ -21,12 +21,12 @@ use crate::operation::local::login::{Login, QUERY};
 use crate::ports::Postgres as _;
 use crate::types::server::ControlData;
 
-/// The number in its name is the version of the format.
+/// The name of the setting. The number at its end is the format version.
 const SETTING: &str = "quorate.dynamic_configuration_1";
 
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
 pub(super) struct Saved {
-    /// The Unix time at which the primary wrote it.
+    /// The Unix time at which the primary wrote the document.
     at_ms: i64,
     document: Map<String, Value>,
 }
@@ -40,14 +40,14 @@ impl Node {
     }
 }
 
-/// The cache file of a restored backup. Blocks.
+/// Reads the dynamic configuration from the cache file of a restored backup. Blocks.
 pub(super) fn of_backup(data: &Path) -> Option<Map<String, Value>> {
     let document: Map<String, Value> = serde_json::from_slice(&fs::read(data.join("patroni.dynamic.json")).ok()?).ok()?;
     (!document.is_empty()).then_some(document)
 }
 
 impl Saved {
-    /// What the recovered server has. A value that another cluster has encrypted counts as absent.
+    /// Reads the saved configuration from the recovered server. A value that another cluster has encrypted counts as absent.
     pub(super) async fn read(login: &Login, control: &ControlData) -> Result<Option<Self>> {
         let sql = "SELECT unnest(setconfig) FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
                    WHERE datname = 'template0' AND setrole = 0";
@@ -56,7 +56,7 @@ impl Saved {
         Ok(settings.iter().find_map(|setting| Self::open(setting.strip_prefix(SETTING)?.strip_prefix('=')?, &key)))
     }
 
-    /// The newer one of this document and the `cached` one of a backup that began at `backup_start`.
+    /// Returns the newer of this document and the `cached` document of a backup that began at `backup_start`.
     pub(super) fn or_newer(self, cached: Option<Map<String, Value>>, backup_start: Timestamp) -> Map<String, Value> {
         cached.filter(|_| self.at_ms < backup_start.as_millisecond()).unwrap_or(self.document)
     }
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_own_key_opens_an_undamaged_value() {
+    fn decryption_requires_same_key_and_intact_value() {
         let (saved, key) = (Saved { at_ms: 1, document: document(30) }, derive_key("a").unwrap());
         let sealed = saved.seal(&key).unwrap();
         assert_eq!(Saved::open(&sealed, &derive_key("b").unwrap()), None);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_of_the_two_copies_is_used() {
+    fn newer_configuration_copy_is_used() {
         let backup_start = Timestamp::from_millisecond(5).unwrap();
         for (at_ms, cached, expected) in [(9, Some(40), 30), (1, Some(40), 40), (1, None, 30)] {
             assert_eq!(Saved { at_ms, document: document(30) }.or_newer(cached.map(document), backup_start), document(expected));

@@ -20,7 +20,7 @@ use crate::settings::repository::Server;
 use crate::settings::{RecoverySettings, Repository};
 use crate::types::operation::request::RecoveryTarget;
 
-/// pgBackRest's configuration for the source, in the work directory.
+/// The name of pgBackRest's configuration file for the source repository, in the work directory.
 pub(super) const CONFIGURATION: &str = "source.conf";
 
 /// The last attempt to recover a lost cluster.
@@ -28,8 +28,8 @@ pub(super) const CONFIGURATION: &str = "source.conf";
 pub(in crate::operation::local) struct Attempt {
     settings: RecoverySettings,
     catalogue: Catalogue,
-    /// Set once it has shown that this catalogue does not reach the target.
-    verdict: Option<Unreachable>,
+    /// The error, once the attempt has shown that this catalogue does not reach the target.
+    failure: Option<Unreachable>,
 }
 
 /// The repository of a lost cluster.
@@ -46,7 +46,7 @@ fn unreachable(error: impl std::fmt::Display) -> anyhow::Error {
 }
 
 impl Node {
-    /// Chooses the backups from which this primary's data are restored, along the `former` timeline or else the current one.
+    /// Chooses the backups for a restore of this primary, along the `former` timeline or else the current one.
     pub(in crate::operation::local) async fn choose_own(
         &self,
         repository: &Repository,
@@ -61,7 +61,7 @@ impl Node {
         Choice::of(&tool, &branch, Some(target))
     }
 
-    /// Refuses a time before the oldest backup of this major version, which no restore beside the data can reach.
+    /// Fails for a time before the oldest backup of this major version, which a restore in the running cluster cannot reach.
     pub(in crate::operation::local) async fn ensure_version_at(&self, repository: &Repository, target: &RecoveryTarget) -> Result<()> {
         let Some(time) = target.instant() else { return Ok(()) };
         let own = self.wal_position().await?.system_id;
@@ -91,7 +91,7 @@ impl Node {
         if let Some(problem) = report.wrong_timeline {
             bail!("a recovery would not return this cluster's data, because {problem}. Stop the other cluster, and take a backup");
         }
-        // A later segment proves a gap. At the archive's end, a former primary may still be archiving.
+        // Only a later segment proves a gap. At the end of the archive, a former primary may still be archiving.
         let has_later_segment = own.backups().next_back().is_some_and(|newest| own.gap_after(newest, None).is_some());
         if let Some((first, _)) = report.gap.filter(|_| has_later_segment) {
             bail!("the archive has a gap or is behind: it lacks {first}. Repair the archiver, and take a backup");
@@ -99,7 +99,7 @@ impl Node {
         Ok(())
     }
 
-    /// Reads the catalogue of `quorate.recovery.source`, if that is set. The node has the programs of version `major`.
+    /// Reads the catalogue of `quorate.recovery.source`, if that is set. `major` is the version of the node's programs.
     pub(super) async fn open_source(
         &self,
         places: &Places,
@@ -116,10 +116,10 @@ impl Node {
         let catalogue = tool.catalogue().await?;
 
         let is_repeated = |last: &&Attempt| last.settings == *settings && last.catalogue == catalogue;
-        if let Some(verdict) = locked(&self.last_recovery).as_ref().filter(is_repeated).and_then(|last| last.verdict.clone()) {
-            bail!(verdict);
+        if let Some(failure) = locked(&self.last_recovery).as_ref().filter(is_repeated).and_then(|last| last.failure.clone()) {
+            bail!(failure);
         }
-        *locked(&self.last_recovery) = Some(Attempt { settings: settings.clone(), catalogue: catalogue.clone(), verdict: None });
+        *locked(&self.last_recovery) = Some(Attempt { settings: settings.clone(), catalogue: catalogue.clone(), failure: None });
 
         ensure!(!catalogue.backups.is_empty(), Unreachable(format!("{source} has no backups of `{}`", source.stanza)));
         let time = settings.target_time.clone().and_then(|time| RecoveryTarget::Time(time).instant());
@@ -128,7 +128,8 @@ impl Node {
         Ok(Some(Lost { tool, catalogue, system, own }))
     }
 
-    /// All copies of a cluster have one system identifier, so pgBackRest would let them archive together.
+    /// Opens the new cluster's own stanza if it exists, and fails unless its reuse is confirmed. All copies of a cluster have the same
+    /// system identifier, so pgBackRest would let them archive into one stanza.
     async fn open_own_stanza(&self, settings: &RecoverySettings, work: Work<'_>) -> Result<Option<(PgBackRest, Catalogue)>> {
         let Some(repository) = &work.settings.repository else { return Ok(None) };
         let tool = self.pgbackrest(repository).await?;
@@ -145,12 +146,12 @@ impl Node {
         Ok(Some((tool, catalogue)))
     }
 
-    /// Remembers an unreachable target, so that the next attempt ends at once unless the repository has changed.
+    /// Records an unreachable target, so that the next attempt fails immediately unless the repository has changed.
     pub(super) fn remember_attempt<T>(&self, outcome: &Result<T>) {
         let mut last = locked(&self.last_recovery);
         match (outcome, last.as_mut()) {
             (Ok(_), _) => *last = None,
-            (Err(error), Some(attempt)) => attempt.verdict = error.downcast_ref::<Unreachable>().cloned().or(attempt.verdict.take()),
+            (Err(error), Some(attempt)) => attempt.failure = error.downcast_ref::<Unreachable>().cloned().or(attempt.failure.take()),
             (Err(_), None) => {}
         }
     }
@@ -161,31 +162,31 @@ impl Lost {
     pub(super) async fn choose(&self, recovery: &mut Recovery<'_>) -> Result<()> {
         if let Some(timeline) = recovery.timeline {
             ensure!(self.system.timelines().contains(&timeline.0), Unreachable(format!("the archive has no timeline {timeline}")));
-            return self.follow(recovery, timeline.0);
+            return self.use_timeline(recovery, timeline.0);
         }
         self.choose_up_to(recovery, Timeline(u32::MAX)).await
     }
 
-    /// Chooses the timeline on which the cluster was last, among those up to `limit`.
+    /// Chooses the timeline on which the cluster last ran, among the timelines up to `limit`.
     pub(super) async fn choose_up_to(&self, recovery: &mut Recovery<'_>, limit: Timeline) -> Result<()> {
         let catalogue = self.catalogue.up_to(self.system.id, limit.0);
         let system = catalogue.system(self.system.id).unwrap_or(&self.system);
         let suspects = catalogue.suspects(system);
         let mut last_commits = LastCommits::new();
         if !suspects.is_empty() {
-            // pgBackRest fetches WAL only for a data directory. The restore of the right backup keeps most of these files.
-            self.follow(recovery, self.reaching_timeline(limit.0, recovery.target))?;
+            // pgBackRest fetches WAL only into a data directory, so restore a backup first. The final restore reuses most of its files.
+            self.use_timeline(recovery, self.reaching_timeline(limit.0, recovery.target))?;
             recovery.run_method().await?;
             last_commits = self.tool.last_commits(suspects, &recovery.server.data).await?;
         }
         let remedy = "Choose one with --from-timeline, or the chart's recovery.timeline";
         let latest = catalogue.latest_timeline(system, &last_commits).map_err(|error| unreachable(format!("{error}. {remedy}")))?;
-        // Only a time can lie on a timeline that the cluster has left.
+        // Only a target time can be on a timeline that the cluster has abandoned.
         let timeline = if recovery.target.is_some() { self.reaching_timeline(latest, recovery.target) } else { latest };
-        self.follow(recovery, timeline)
+        self.use_timeline(recovery, timeline)
     }
 
-    /// The highest timeline up to `limit` that has a backup before the `target`.
+    /// Returns the highest timeline up to `limit` that has a backup before the `target`.
     fn reaching_timeline(&self, limit: u32, target: Option<&RecoveryTarget>) -> u32 {
         let has_backup = |timeline: &u32| !Branch::of(&self.catalogue, &self.system, *timeline).candidates(target).is_empty();
         let reaching = self.system.timelines().into_iter().filter(|timeline| *timeline <= limit).rfind(has_backup);
@@ -196,7 +197,7 @@ impl Lost {
         self.system.timelines().into_iter().rfind(|timeline| *timeline <= limit.0).unwrap_or(1)
     }
 
-    fn follow(&self, recovery: &mut Recovery<'_>, timeline: u32) -> Result<()> {
+    fn use_timeline(&self, recovery: &mut Recovery<'_>, timeline: u32) -> Result<()> {
         let mut choice = Choice::of(&self.tool, &Branch::of(&self.catalogue, &self.system, timeline), recovery.target)?;
         // An earlier copy of the same source may have archived into the new cluster's repository.
         let used = self.own.as_ref().and_then(|(_, own)| own.system(self.system.id)).map(System::last_used_timeline);

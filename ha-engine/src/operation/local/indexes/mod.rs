@@ -1,6 +1,6 @@
-//! Finds the indexes that a major upgrade leaves outdated. The agent never rebuilds one.
+//! Finds the indexes that a major upgrade leaves outdated. The agent never rebuilds an index.
 //!
-//! It examines the new version's private server, because no index can be created or rebuilt between that and the commit.
+//! The check runs on the new version's private server, because no index can be created or rebuilt between that point and the commit.
 
 mod rules;
 mod usage;
@@ -20,15 +20,15 @@ use crate::postgres::preflight::collations;
 use crate::postgres::preflight::stale_indexes::{self, StaleIndex};
 use crate::postgres::{LocalPostgres, blocking};
 
-/// The time limit of the queries that grow with the number of indexes.
-const ALL_INDEXES: Duration = Duration::from_secs(60 * 60);
+/// The timeout for the queries whose duration grows with the number of indexes.
+const INDEX_QUERY_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// What only the old version knows about its indexes.
+/// The information about indexes that is available only from the old version.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Baseline {
     /// The version of each collation in use, by database and key. `pg_upgrade` resets most of the recorded ones.
     collations: BTreeMap<(String, Option<String>), String>,
-    /// The list of an earlier upgrade, and why it cannot be read.
+    /// The outdated indexes from an earlier upgrade. `damage` is the error if that list cannot be read.
     earlier: Vec<Entry>,
     damage: Option<String>,
 }
@@ -57,7 +57,7 @@ impl Baseline {
         Ok(baseline)
     }
 
-    /// `upgraded` is the server that `pg_upgrade` has made, from and to the releases in `versions`.
+    /// Finds the outdated indexes on `upgraded`, the server that `pg_upgrade` has produced. `versions` holds the old and the new release.
     pub(super) async fn outdated(&self, upgraded: &Login, versions: (u32, u32)) -> Result<Outdated> {
         let mut indexes = Vec::new();
         for database in upgraded.databases().await? {
@@ -69,9 +69,9 @@ impl Baseline {
     }
 
     async fn outdated_in(&self, upgraded: &Login, name: &str, versions: (u32, u32)) -> Result<Vec<StaleIndex>> {
-        let (session, deadline) = (&mut upgraded.connect(Some(name)).await?, Deadline::after(ALL_INDEXES));
+        let (session, deadline) = (&mut upgraded.connect(Some(name)).await?, Deadline::after(INDEX_QUERY_TIMEOUT));
         let changed = self.changed_collations(name, session, deadline).await?;
-        // The new catalogs have no statistics, and the planner's guesses would make it compile the query.
+        // The new catalogs have no statistics, so the planner's estimates would trigger JIT compilation.
         let settings = format!("SET jit = off; SET standard_conforming_strings = on; SET quorate.every_index = {}", !changed.is_empty());
         session.query(&settings, deadline).await?;
         let parts = session.query(include_str!("usage.sql"), deadline).await?;
@@ -106,7 +106,7 @@ impl Outdated {
         self.indexes.iter().flat_map(|(_, index)| index.entries.clone()).collect()
     }
 
-    /// Names the indexes, by reason.
+    /// Returns one note for each reason, which lists the affected indexes.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut names = BTreeMap::<&str, Vec<String>>::new();
         for (database, index) in &self.indexes {
@@ -120,7 +120,7 @@ impl Outdated {
         listed.chain(damage).collect()
     }
 
-    /// The last word of an upgrade.
+    /// Returns the warning that is shown at the end of an upgrade, if any index is outdated.
     pub(super) fn reminder(&self) -> Option<String> {
         (!self.indexes.is_empty()).then(|| {
             format!(

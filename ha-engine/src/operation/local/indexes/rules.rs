@@ -1,24 +1,24 @@
-//! The rules that differ between major versions, and the indexes that depend on them. Pure.
+//! The rules that differ between major versions, and the indexes that depend on them. Performs no I/O.
 //!
-//! `pg_upgrade` keeps an index's entries, and the new version searches them under its own rules. The release notes name only some of
-//! these changes, so the list also comes from a comparison of the versions' results. The upgrade drills search every index that it spares.
+//! `pg_upgrade` keeps an index's entries, and the new version searches them under its own rules. The release notes list only some of
+//! these changes, so the list is also based on comparing the versions' results. The upgrade drills search every index that is not reported.
 
 use std::collections::BTreeSet;
 
-/// What an index, or a stored column in it, computes.
+/// The features that an index, or a stored column in it, depends on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Usage {
-    /// The names of its operator classes, its functions and their types' output functions, and the words in user-defined functions.
+    /// The names of the index's operator classes, functions and type output functions, and the words in user-defined functions.
     pub(super) words: BTreeSet<String>,
-    /// Whether it calls a user-defined function, whose collations and search configurations are unknown.
+    /// Whether the index calls a user-defined function, whose collations and search configurations are unknown.
     pub(super) calls_user_function: bool,
-    /// Whether it names the text search configuration `simple`, and no other.
+    /// Whether `simple` is the only text search configuration that the index names.
     pub(super) has_only_simple_search: bool,
-    /// Whether it has a type whose equal values can differ, which B-tree deduplication did not know.
+    /// Whether the index has a type whose equal values can differ in representation, which B-tree deduplication did not account for.
     pub(super) has_inexact_equality: bool,
-    /// Whether one of its collations takes the letter case from PostgreSQL's own Unicode tables.
+    /// Whether one of the index's collations takes its case mappings from PostgreSQL's own Unicode tables.
     pub(super) has_builtin_collation: bool,
-    /// Whether the new programs have another version of one of its collations.
+    /// Whether the new programs have a different version of one of the index's collations.
     pub(super) has_changed_collation: bool,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Database {
 }
 
 struct Rule {
-    /// The releases that have changed it.
+    /// The releases that changed the rule.
     changed_in: &'static [u32],
     subject: &'static str,
     applies: fn(&Usage, Database) -> bool,
@@ -87,7 +87,7 @@ const RULES: [Rule; 8] = [
     },
 ];
 
-/// Why an upgrade between these releases, such as 170_010 and 180_006, makes what `usage` has computed outdated.
+/// Returns why an upgrade between these releases, such as 170_010 and 180_006, makes an index with this `usage` outdated, if it does.
 pub(super) fn reason(usage: &Usage, database: Database, (from, to): (u32, u32)) -> Option<String> {
     if usage.has_changed_collation {
         return Some(format!("PostgreSQL {} has another version of a collation than the one that sorted the text", to / 10_000));
@@ -111,7 +111,7 @@ impl Usage {
         self.mentions(&["tsvectorout", "to_tsvector", "to_tsquery"])
     }
 
-    /// The functions of `~` and `ILIKE` have names such as `textregexeq` and `texticlike`.
+    /// Whether the index depends on letter case or character classes. `~` and `ILIKE` use functions like `textregexeq` and `texticlike`.
     fn classifies_letters(&self) -> bool {
         self.calls(&["lower", "upper", "initcap", "casefold", "substring"])
             || self.mentions(&["regex", "iclike", "icnlike"])
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_named_only_if_the_upgrade_changes_a_rule_that_it_uses() {
+    fn index_is_outdated_only_if_it_uses_a_changed_rule() {
         let builtin = |words| Usage { has_builtin_collation: true, ..usage(words) };
         let simple = Usage { has_only_simple_search: true, ..usage("to_tsvector tsvectorout") };
         let (to_17, to_18, to_19) = ((160_014, 170_010), (170_010, 180_006), (180_006, 190_000));

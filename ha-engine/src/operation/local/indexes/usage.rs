@@ -1,4 +1,4 @@
-//! Reads from a database's catalogs what the [rules](super::rules) need to know about an index.
+//! Reads the inputs of the [rules](super::rules) for an index from a database's catalogs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::operation::local::login::text;
 use crate::postgres::client::connection::{Connection, Row};
 use crate::postgres::preflight::collations;
 
-/// Versions before 15 and 17 lack some of the columns.
+/// Reads the database's locale and encoding. Versions before 15 and 17 lack some of the columns.
 const DATABASE: &str = "SELECT coalesce(to_json(d) ->> 'datlocprovider', 'c') = 'c', \
     to_json(d) ->> 'datlocprovider' = 'b' AND to_json(d) ->> 'datlocale' <> 'C', pg_encoding_max_length(encoding) > 1, \
     EXISTS (SELECT FROM pg_ts_config_map JOIN pg_ts_dict d ON d.oid = mapdict JOIN pg_ts_template t ON t.oid = dicttemplate \
@@ -18,17 +18,17 @@ const DATABASE: &str = "SELECT coalesce(to_json(d) ->> 'datlocprovider', 'c') = 
 
 const BUILTIN_COLLATIONS: &str = "SELECT oid FROM pg_collation c WHERE collprovider = 'b' AND to_json(c) ->> 'colllocale' <> 'C'";
 
-/// The name and the words of each function whose source the catalogs have.
+/// Returns the name and the words of each function whose source is in the catalogs.
 const FUNCTIONS: &str = "SELECT proname, regexp_replace(pg_get_functiondef(oid) COLLATE \"C\", '[^A-Za-z0-9_]+', ' ', 'g') FROM pg_proc \
     WHERE oid >= 16384 AND prokind = 'f' AND prolang NOT IN (12, 13) AND proname ~ '^[A-Za-z0-9_]+$'";
 
-/// What all indexes of a database share.
+/// The catalog data that all indexes of a database share.
 #[derive(Debug)]
 pub(super) struct Catalog {
     pub(super) database: Database,
     builtin_collations: BTreeSet<u32>,
     changed_collations: BTreeSet<u32>,
-    /// The words in the source of the user-defined functions of each name.
+    /// The words in the source of the user-defined functions, by function name.
     functions: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -52,7 +52,7 @@ impl Catalog {
         Ok(Self { database, builtin_collations, changed_collations, functions })
     }
 
-    /// Reads a row of `usage.sql`.
+    /// Parses a result row of `usage.sql`.
     pub(super) fn usage(&self, row: &Row) -> Usage {
         let collations: BTreeSet<u32> = text(row, 6).split(' ').filter_map(|oid| oid.parse().ok()).collect();
         let (own, calls_user_function) = (words(&text(row, 2)), row.flag(3));
@@ -66,7 +66,7 @@ impl Catalog {
         }
     }
 
-    /// PostgreSQL does not record what a function's source calls, so any word that names a function counts as a call.
+    /// Adds the words of all called functions. PostgreSQL does not record calls, so any word that names a function counts as a call.
     fn with_nested_calls(&self, mut found: BTreeSet<String>) -> BTreeSet<String> {
         let mut unvisited = Vec::from_iter(found.iter().cloned());
         while let Some(name) = unvisited.pop() {

@@ -1,4 +1,4 @@
-//! The backups that the agent has chosen for a recovery, and what the catalogue says about their WAL.
+//! The backups that the agent has chosen for a recovery, and the catalogue's information about their WAL.
 
 use std::sync::Mutex;
 
@@ -12,18 +12,18 @@ use crate::postgres::locked;
 use crate::settings::CommandLine;
 use crate::types::operation::request::RecoveryTarget;
 
-/// How many of the last segments are searched for a record with a time.
+/// The number of segments at the end of the archive that are searched for a record with a timestamp.
 const LAST_SEGMENTS: usize = 16;
 
-/// Where a recovery gets its backup.
+/// The source of a recovery's backup.
 #[derive(Debug)]
 pub(in crate::operation::local) enum Source<'a> {
-    /// The command chooses one.
+    /// A user-defined command chooses and restores the backup.
     Method(&'a CommandLine),
     Catalogue(Box<Choice>),
 }
 
-/// A target that the repository does not reach. Only a change of the repository can help.
+/// The error for a target that the repository does not reach. A retry can succeed only after the repository has changed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub(in crate::operation) struct Unreachable(pub(in crate::operation) String);
@@ -31,21 +31,21 @@ pub(in crate::operation) struct Unreachable(pub(in crate::operation) String);
 #[derive(Debug)]
 pub(in crate::operation::local) struct Choice {
     pub(in crate::operation::local) tool: PgBackRest,
-    /// The backups that reach equally far, best first.
+    /// The backups whose replay reaches equally far, best first.
     pub(super) candidates: Vec<Candidate>,
-    /// The newest one of those.
+    /// The newest of the candidates.
     newest: Candidate,
-    /// The last segments that they reach, newest first.
+    /// The last segments that the candidates reach, newest first.
     pub(super) last_segments: Vec<String>,
     /// The first missing segment and the next archived one, if there is such a gap.
     pub(super) gap: Option<(String, String)>,
-    /// Where the replay must stop, because only an abandoned timeline continues there.
+    /// The switch point at which the replay must stop, because only an abandoned timeline continues from there.
     pub(super) turn: Option<Lsn>,
-    /// The Unix time of the major upgrade that has ended this archive.
+    /// The Unix time of the major upgrade that ended this archive.
     pub(super) upgraded_at: Option<i64>,
-    /// Whether the timeline needs a history file, and the archive has none. Archiving may have begun on that timeline.
+    /// Whether the timeline needs a history file that the archive lacks. Archiving may have begun on that timeline.
     pub(super) lacks_history: bool,
-    /// The highest timeline ID that the new timeline must not have.
+    /// The highest timeline ID in use. The new timeline needs a higher ID.
     pub(in crate::operation::local) last_used_timeline: u32,
     pub(super) outcome: Mutex<Outcome>,
 }
@@ -58,11 +58,11 @@ pub(super) struct Candidate {
     is_damaged: bool,
 }
 
-/// What restoring the candidates has shown.
+/// The results of the attempts to restore the candidates.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     pub(super) restored: Option<Candidate>,
-    /// The labels of the damaged ones, with pgBackRest's errors.
+    /// The labels of the damaged backups, with pgBackRest's errors.
     pub(super) damaged: Vec<(String, String)>,
 }
 
@@ -107,7 +107,7 @@ impl Choice {
         locked(&self.outcome).restored.as_ref().map(|backup| backup.label.clone())
     }
 
-    /// The damage that the operator must know about: in the newest backup, in any that was tried, and in the restored one.
+    /// Returns the damage to report to the operator: in the newest backup, in any backup that was tried, and in the restored backup.
     pub(in crate::operation::local) fn damage(&self) -> Vec<String> {
         let outcome = locked(&self.outcome);
         let mut found = Vec::from_iter(outcome.damaged.iter().map(|(label, error)| format!("the backup {label} is damaged ({error})")));

@@ -1,4 +1,4 @@
-//! Restores the backup that the agent has chosen, and uses the catalogue to judge where the replay has ended.
+//! Restores the backup that the agent has chosen, and checks the end of the replay against the catalogue.
 
 use std::fs;
 
@@ -19,19 +19,19 @@ use crate::postgres::{blocking, locked, shown};
 use crate::settings::shell_words::quote;
 
 /// pgBackRest's exit statuses for a wrong checksum, undecodable data, a missing file and a failed decryption.
-const DAMAGE: [i32; 4] = [26, 29, 55, 95];
+const DAMAGE_EXIT_CODES: [i32; 4] = [26, 29, 55, 95];
 
-/// The status for a truncated file. A broken connection has it too, with one of these words in its message.
+/// The exit status for a truncated file. A broken connection has the same status, with one of `OUTAGE_KEYWORDS` in its message.
 const FAILED_READ: i32 = 42;
-const OUTAGE: [&str; 4] = ["timeout", "HTTP", "TLS", "unable to read"];
+const OUTAGE_KEYWORDS: [&str; 4] = ["timeout", "HTTP", "TLS", "unable to read"];
 
-/// A higher timeline ID does not belong to this cluster.
-const MOST_SKIPPED_TIMELINES: u32 = 10_000;
+/// The maximum number of timeline IDs to skip. An ID beyond this distance does not belong to this cluster.
+const MAX_SKIPPED_TIMELINES: u32 = 10_000;
 
 const PLACEHOLDER: &str = "# The repository has this timeline ID.\n";
 
 impl Recovery<'_> {
-    /// pgBackRest's `restore` clears the spool, which the node's archiver must keep.
+    /// Returns options with private paths, because pgBackRest's `restore` clears the spool, which the node's archiver still needs.
     fn private_options(&self) -> [String; 3] {
         let home = shown(&self.places.work.join("pgbackrest"));
         [format!("--pg1-path={}", shown(&self.server.data)), format!("--spool-path={home}"), format!("--lock-path={home}")]
@@ -45,17 +45,17 @@ impl Recovery<'_> {
                 locked(&choice.outcome).restored = Some(candidate.clone());
                 return Ok(());
             };
-            // An outage or an expiry causes the same errors.
+            // An outage or an expiry causes the same errors, so check that the backup is still listed.
             let is_listed = choice.tool.catalogue().await?.backup(&candidate.label).is_some();
             ensure!(is_listed, "the backup {} has disappeared from the repository: {error}", candidate.label);
             tracing::error!("the backup {} is damaged: {error}", candidate.label);
             locked(&choice.outcome).damaged.push((candidate.label.clone(), error));
         }
-        // The files may be repaired or still be on their way, and the catalogue would not show that.
+        // This error is retried: the files may be repaired or may still be uploading, and the catalogue would not show that.
         bail!("no backup that reaches the target can be restored: {}", choice.damage().join("; "))
     }
 
-    /// Returns pgBackRest's error if the backup is damaged.
+    /// Restores `candidate`. Returns pgBackRest's error message if the backup is damaged.
     async fn restore_candidate(&self, choice: &Choice, candidate: &Candidate) -> Result<Option<String>> {
         let is_new_cluster = self.purpose == Purpose::NewCluster;
         let tablespaces = if is_new_cluster { choice.tool.details(&candidate.label).await?.tablespaces } else { Vec::new() };
@@ -80,23 +80,23 @@ impl Recovery<'_> {
         Ok(Some(error))
     }
 
-    /// The `restore_command` of the private server. An outage of the repository must not pass for the end of the archive.
+    /// Returns the private server's `restore_command`. An outage of the repository must not be mistaken for the end of the archive.
     pub(super) fn fetch_command(&self, choice: &Choice) -> String {
         let command = choice.tool.command(self.private_options().into_iter().chain(["--archive-async".to_owned()]));
         let words = Vec::from_iter([&command.program].into_iter().chain(&command.arguments).map(|word| quote(word).replace('%', "%%")));
         let mut script = format!("{} archive-get %f \"%p\" && exit 0; status=$?; ", words.join(" "));
         if self.purpose == Purpose::Restore {
-            // The primary has the WAL that it has not archived yet.
+            // Fall back to the primary's `pg_wal` for WAL that is not archived yet.
             let live = quote(&shown(&self.places.data)).replace('%', "%%");
             script += &format!("cp {live}/pg_wal/%f \"%p\" 2>/dev/null && exit 0; ");
         }
         script + &format!("[ $status = 1 ] && exit 1; exit {ARCHIVE_ERROR}")
     }
 
-    /// Runs `start` while PostgreSQL finds a history file for every ID that a repository has, so that it begins a higher timeline.
+    /// Runs `start` with a placeholder history file for every timeline ID in use, so that PostgreSQL begins a higher timeline.
     pub(super) async fn with_used_timelines(&self, choice: &Choice, start: impl Future<Output = Result<()>>) -> Result<()> {
         let own = self.timeline.map_or(1, |timeline| timeline.0);
-        let last = choice.last_used_timeline.min(own.saturating_add(MOST_SKIPPED_TIMELINES));
+        let last = choice.last_used_timeline.min(own.saturating_add(MAX_SKIPPED_TIMELINES));
         let wal = self.server.data.join("pg_wal");
         let files = Vec::from_iter((own + 1..=last).map(|timeline| wal.join(Timeline(timeline).history_file())));
         for file in &files {
@@ -107,11 +107,11 @@ impl Recovery<'_> {
         started
     }
 
-    /// Fails if a replay to the end would stop at a gap. PostgreSQL takes the first missing segment for the end of the archive.
+    /// Fails if a replay to the end would stop at a gap. PostgreSQL treats the first missing segment as the end of the archive.
     pub(super) async fn refuse_gap(&self, choice: &Choice) -> Result<()> {
         let Some((missing, later)) = &choice.gap else { return Ok(()) };
         let accept = match self.last_time(choice).await? {
-            Some(time) => format!("accept the loss of the later commits with --to-time '{}'", precise(time)),
+            Some(time) => format!("accept the loss of the later commits with --to-time '{}'", format_time(time)),
             None => "accept the loss by recovering to a time before the gap".to_owned(),
         };
         bail!(Unreachable(format!("the archive lacks {missing} but has {later}. Add the missing WAL, or {accept}")))
@@ -124,12 +124,12 @@ impl Recovery<'_> {
         bail!(Unreachable(format!("the replay ended in {reached}, with {}, although the archive reaches {last}", replayed.last_commit())))
     }
 
-    /// The time of the last record that has one.
+    /// Returns the time of the last record that has a timestamp.
     async fn last_time(&self, choice: &Choice) -> Result<Option<Timestamp>> {
         Ok(choice.tool.last_times(&choice.last_segments, &self.server.data, |times| times.any.is_some()).await?.any)
     }
 
-    /// Fails unless the replayed WAL has every commit up to `time`, although it has no later one.
+    /// Fails unless the replayed WAL provably has every commit up to `time`. Used when the WAL has no commit after `time`.
     pub(super) async fn prove_time(&self, choice: &Choice, replayed: &Replayed, time: Timestamp) -> Result<()> {
         Self::ensure_all_replayed(choice, replayed)?;
         let last = self.last_time(choice).await?;
@@ -146,29 +146,29 @@ impl Recovery<'_> {
             None => "the archive ends before the target".to_owned(),
         };
         let latest = upgraded_at.and_then(|seconds| Timestamp::from_second(seconds).ok()).or(last);
-        let latest = latest.map(|time| format!("; the latest possible time is '{}'", precise(time))).unwrap_or_default();
+        let latest = latest.map(|time| format!("; the latest possible time is '{}'", format_time(time))).unwrap_or_default();
         Err(anyhow!(Unreachable(format!("the target was not reached: {end}, with {}{latest}", replayed.last_commit()))))
     }
 }
 
-/// Whether a restore that has ended with this `status` and `error` shows that the backup's files are damaged.
+/// Whether the exit `status` and `error` of a restore indicate that the backup's files are damaged.
 fn is_damage(status: i32, error: &str) -> bool {
     if status == FAILED_READ {
-        return !OUTAGE.iter().any(|words| error.contains(words));
+        return !OUTAGE_KEYWORDS.iter().any(|words| error.contains(words));
     }
-    DAMAGE.contains(&status)
+    DAMAGE_EXIT_CODES.contains(&status)
 }
 
-fn precise(time: Timestamp) -> String {
+fn format_time(time: Timestamp) -> String {
     time.strftime("%Y-%m-%d %H:%M:%S%.f+00").to_string()
 }
 
-/// Prepares the directories for a backup with these `tablespaces` outside the work directory. Returns whether they hold an earlier
-/// attempt, of which pgBackRest may keep the unchanged files. Blocks.
+/// Prepares the directories for a backup that has these `tablespaces` outside the work directory. Returns whether they hold an earlier
+/// attempt whose unchanged files pgBackRest may reuse. Blocks.
 fn reuse_earlier_files(places: &Places, tablespaces: &[std::path::PathBuf]) -> Result<bool> {
     let data = places.new_data();
     let has_attempt = ["PG_VERSION", "backup.manifest"].iter().any(|file| data.join(file).exists());
-    // A delta restore deletes what it does not know, so it must meet no other cluster's tablespace.
+    // A delta restore deletes unknown files, so it must not run on another cluster's tablespace.
     let own = places.returning_volumes();
     let is_own = |path: &std::path::PathBuf| own.contains(&fs::canonicalize(path).unwrap_or_else(|_| path.clone()));
     let is_safe = |path| is_own(path) || volumes::version_directories(path, None).is_empty();
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_download_is_no_damage() {
+    fn stalled_download_is_not_damage() {
         for (status, error, expected) in [
             (42, "timeout after 60000ms waiting for read from 'localhost:8333'", false),
             (42, "unexpected EOF while reading HTTP content", false),

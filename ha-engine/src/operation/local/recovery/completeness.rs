@@ -1,4 +1,4 @@
-//! Finds commits that a recovery has missed without an error, when no running cluster knows the history.
+//! Detects commits that a recovery has silently missed, when there is no running cluster to supply the history.
 
 use anyhow::{Context as _, Result, ensure};
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
@@ -8,15 +8,16 @@ use crate::operation::local::tree;
 use crate::postgres::blocking;
 use crate::postgres::datadir::wal::Segments;
 
-/// `restore_command` cannot list the archive. After a missing segment, it is asked for this many, and for those at the far distances.
+/// `restore_command` cannot list the archive, so the agent probes for segments after a missing one: this many consecutive segments, and
+/// those at the distances in `FAR_PROBES`.
 const NEAR_PROBES: u64 = 32;
 const FAR_PROBES: [u64; 12] = [48, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 2048, 4096];
 
-/// The reason in a history file for the promotion of a standby. Any other reason is the target of a restore.
+/// The reason that a history file records for the promotion of a standby. Any other reason is the target of a restore.
 const PROMOTION: &str = "no recovery target specified";
 
 impl Recovery<'_> {
-    /// PostgreSQL takes the first missing segment for the end of the archive, and would silently drop the commits after it.
+    /// Fails if the archive has a gap. PostgreSQL treats the first missing segment as the end, and would silently drop the later commits.
     pub(super) async fn ensure_no_gap(&self, backup: &Backup, replayed: &Replayed) -> Result<()> {
         let segments = Segments::of(&backup.control).context("the control file has no segment size")?;
         let numbers = replayed.segments.iter().filter_map(|name| Some(segments.parse(name)?.1));
@@ -32,7 +33,7 @@ impl Recovery<'_> {
             if !self.try_fetch(backup, &later).await? {
                 continue;
             }
-            // A cluster that still runs has archived both files since the end of the replay.
+            // If the cluster is still running, it may have archived both files since the replay ended.
             let missing = lineage.file(segments, missing);
             ensure!(
                 self.try_fetch(backup, &missing).await?,
@@ -46,10 +47,10 @@ impl Recovery<'_> {
         Ok(blocking(move || tree::remove(&fetched)).await?)
     }
 
-    /// An earlier timeline to follow, if a restore began the present one only after the target time.
+    /// Returns an earlier timeline to follow, if a restore began the current timeline only after the target time.
     ///
-    /// PostgreSQL turns off at the restore's branch point, and stops at the first commit there. It reports the target as reached, although
-    /// it has skipped the commits that the restore discarded.
+    /// PostgreSQL switches timelines at the restore's branch point, and stops at the first commit after it. It reports the target as
+    /// reached, although it has skipped the commits that the restore discarded.
     pub(super) async fn timeline_at_target(&self, backup: &Backup, replayed: &Replayed) -> Result<Option<Timeline>> {
         let (_, history) = self.history().await?;
         let end_of_backup = replayed.end_of_backup.context("the server has not logged the end of the backup")?;
@@ -61,8 +62,8 @@ impl Recovery<'_> {
     }
 }
 
-/// The timeline that was the latest before the first restore whose branch point the replay has passed since `start`. The last line of
-/// `history` is the end of the replay.
+/// Finds the first restore whose branch point the replay has passed since `start`, and returns the timeline that was the latest before that
+/// restore. The last line of `history` is the end of the replay.
 fn timeline_before_restore(history: &[HistoryLine], start: Lsn) -> Option<Timeline> {
     let replayed = start..=history.last()?.lsn;
     for (ended, next) in history.iter().zip(history.iter().skip(1)) {
@@ -80,7 +81,7 @@ mod tests {
     use crate::postgres::timeline::history;
 
     #[test]
-    fn only_a_restore_after_the_last_commit_changes_the_timeline() {
+    fn only_restore_after_last_commit_selects_earlier_timeline() {
         let last_commit = Lsn(0x20);
         for (line, expected) in [
             ("1\t0/30\tbefore 2027-01-03 10:00:00+00", Some(Timeline(3))),

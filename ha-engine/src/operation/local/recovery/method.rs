@@ -1,4 +1,4 @@
-//! Runs the restore method, and checks what it has left before a server starts on it.
+//! Runs the restore method, and checks the restored files before a server starts on them.
 
 use std::fs;
 
@@ -18,24 +18,24 @@ use crate::settings::operation::fill;
 use crate::types::operation::request::RecoveryTarget;
 use crate::types::server::ControlData;
 
-/// The exit status of `restore_command` with which PostgreSQL aborts a recovery. A status up to 125 only ends it.
+/// An exit status of `restore_command` that makes PostgreSQL abort a recovery. A status up to 125 only ends the recovery normally.
 pub(super) const ARCHIVE_ERROR: i32 = 255;
 
-/// With these, a new cluster would write to the archive of the former one, or wait for its standbys.
+/// The parameters with which a new cluster would write to the former cluster's archive, or wait for its standbys.
 const NOT_INHERITED: [&str; 4] = ["archive_mode", "archive_command", "archive_library", "synchronous_standby_names"];
 
-/// What the restore method has left.
+/// A backup that has been restored but not yet recovered.
 #[derive(Debug)]
 pub(in crate::operation::local) struct Backup {
     pub(in crate::operation::local) control: ControlData,
-    /// The `restore_command` of its recovery.
+    /// The `restore_command` for the backup's recovery.
     pub(super) fetch: String,
-    /// The lines of `postgresql.auto.conf` that stay in effect. A running cluster keeps its own.
+    /// The lines of the backup's `postgresql.auto.conf` that stay in effect. Empty for a running cluster, which keeps its own file.
     pub(super) altered: Vec<u8>,
 }
 
 impl Backup {
-    /// The time of its checkpoint.
+    /// Returns the time of the backup's checkpoint.
     pub(in crate::operation::local) fn start_time(&self) -> Result<Timestamp> {
         let words: Vec<&str> = self.control.value("Time of latest checkpoint").unwrap_or_default().split_whitespace().collect();
         Timestamp::strptime("%a %b %d %H:%M:%S %Y %z", words.join(" ") + " +0000").context("cannot read the time of the backup")
@@ -95,21 +95,21 @@ impl Recovery<'_> {
         Ok(Backup { control, fetch, altered: Vec::new() })
     }
 
-    /// The command that the method has `written`, or else the node's own.
+    /// Returns the `restore_command` for the recovery: the one that the method has `written`, or else the node's own.
     async fn restore_command(&self, written: Option<String>) -> Result<String> {
         if let Some(choice) = self.choice() {
             return Ok(self.fetch_command(choice));
         }
         if self.purpose == Purpose::NewCluster {
             let command = written.context("`quorate.recovery.method` has set no `restore_command` in postgresql.auto.conf")?;
-            // Only status 1 means that the file is missing. An outage of the repository must not pass for the end of the archive.
+            // Only status 1 means that the file is missing. An outage of the repository must not be mistaken for the end of the archive.
             return Ok(format!("({command}\n); status=$?; [ $status -le 1 ] && exit $status; exit {ARCHIVE_ERROR}"));
         }
         let live = shown(&self.places.data).replace('%', "%%");
         let command = match (written, self.postgres.restore_commands().pop()) {
             (Some(written), own) if Some(&written) != own.as_ref() => written,
             (_, Some(own)) => {
-                // Its relative paths start at the node's data directory. The link has a path that needs no quotes.
+                // The command's relative paths start at the node's data directory. The link provides a destination that needs no quoting.
                 let link = self.server.scratch.sockets().join("data");
                 let destination = format!("{}/%p", shown(&link).replace('%', "%%"));
                 let data = self.server.data.clone();
@@ -122,7 +122,7 @@ impl Recovery<'_> {
         if self.purpose == Purpose::Rehearsal {
             return Ok(command);
         }
-        // The primary has the WAL that it has not archived yet.
+        // Fall back to the primary's `pg_wal` for WAL that is not archived yet.
         Ok(format!("({command}\n) || cp '{live}/pg_wal/%f' \"%p\" 2>/dev/null"))
     }
 }
@@ -134,7 +134,7 @@ fn check_version(places: &Places, installed: u32) -> Result<()> {
     Ok(())
 }
 
-/// Refuses restored data whose recovery could write to a file of the running cluster. Blocks.
+/// Fails if recovering the restored data could write to a file of the running cluster. Blocks.
 fn protect_live_data(places: &Places) -> Result<()> {
     let data = places.new_data();
     ensure!(data_dir::major_version(&data) == data_dir::major_version(&places.data), "the backup is of another major version");
@@ -154,14 +154,14 @@ fn protect_live_data(places: &Places) -> Result<()> {
     Ok(())
 }
 
-/// Removes what ties the restored data to the server that they came from. Returns their `postgresql.auto.conf`. Blocks.
+/// Removes the files that tie the restored data to its source server. Returns the content of `postgresql.auto.conf`. Blocks.
 fn isolate(places: &Places) -> Result<Vec<u8>> {
     let data = places.new_data();
     if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
         bail!("the restored {} is a symbolic link; have the method restore it as a directory", tree::name(link));
     }
     ["tablespace_map", "standby.signal", "postmaster.pid"].iter().try_for_each(|file| tree::remove(&data.join(file)))?;
-    // A file system snapshot has them.
+    // A file system snapshot includes the replication slots.
     consumers::remove_slots(&data)?;
     Ok(fs::read(data.join("postgresql.auto.conf")).unwrap_or_default())
 }

@@ -46,11 +46,11 @@ const TOO_MANY_PREPARED: &str = "maximum number of prepared transactions reached
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The data replace those of the running cluster.
+    /// The recovered data replaces the running cluster's data.
     Restore,
-    /// The data are deleted. They must come from the repository alone.
+    /// The recovered data is deleted afterwards. It must come from the repository alone.
     Rehearsal,
-    /// The cluster is lost, so there are no live data to compare with or to protect.
+    /// The cluster is lost, so there is no live data to compare with or to protect.
     NewCluster,
 }
 
@@ -64,25 +64,25 @@ pub(super) struct Recovery<'a> {
     pub(super) server: Server,
     pub(super) archives: bool,
     pub(super) source: Source<'a>,
-    /// Without one, the recovery ends with the archive.
+    /// The recovery target. Without a target, the recovery runs to the end of the archive.
     pub(super) target: Option<&'a RecoveryTarget>,
-    /// The recovery follows its history, or else that of the archive's latest timeline.
+    /// The timeline whose history the recovery follows. `None` stands for the archive's latest timeline.
     pub(super) timeline: Option<Timeline>,
-    /// The last record of that timeline, if a restore has left it.
+    /// The last record of that timeline, if a restore has abandoned it.
     pub(super) end: Option<Lsn>,
 }
 
-/// Where a recovery stops.
+/// The point at which a recovery stops.
 #[derive(Clone, Copy, Debug)]
 enum Stop {
     AtTarget,
     AfterRecord(Lsn),
-    /// At the first record that begins there or later.
+    /// Before the first record that begins at or after this position.
     Before(Lsn),
     AtEndOfBackup,
 }
 
-/// What a recovery has logged.
+/// The facts from the server log of a recovery.
 #[derive(Debug, Default)]
 struct Replayed {
     end_of_backup: Option<Lsn>,
@@ -95,7 +95,7 @@ struct Replayed {
 /// The result of a verified recovery.
 #[derive(Debug)]
 pub(super) struct Recovered {
-    /// The new timeline, and where it begins.
+    /// The new timeline, which begins at `end`.
     timeline: Timeline,
     end: Lsn,
     replayed: Replayed,
@@ -103,11 +103,11 @@ pub(super) struct Recovered {
     unusable: Vec<String>,
     /// The transactions that were prepared at the target, and still are.
     prepared: Vec<PreparedTransaction>,
-    /// If set, the data of a new cluster lack commits, and the recovery must be repeated along this timeline.
+    /// If set, the new cluster's data lacks commits, and the recovery must be repeated along this timeline.
     pub(super) timeline_at_target: Option<Timeline>,
 }
 
-/// A database or a tablespace that the catalogs have, and that cannot be used.
+/// A database or a tablespace that is in the catalogs but cannot be used.
 #[derive(Debug)]
 struct Unusable {
     database: Option<u32>,
@@ -115,7 +115,7 @@ struct Unusable {
 }
 
 impl Recovery<'_> {
-    /// Leaves the server running on the verified data.
+    /// Restores and recovers the backup, and leaves the server running on the verified data.
     pub(super) async fn run(&self) -> Result<Recovered> {
         self.run_method().await?;
         self.complete(self.inspect_backup().await?).await
@@ -128,7 +128,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// The same, for a backup that the method has restored already.
+    /// Like `run`, for a backup that has already been restored.
     pub(super) async fn complete(&self, backup: Backup) -> Result<Recovered> {
         let mut stop = Stop::AtTarget;
         if let (Some(choice), None) = (self.choice(), self.target) {
@@ -157,7 +157,7 @@ impl Recovery<'_> {
             (None, None) => self.ensure_no_gap(&backup, &replayed).await?,
         }
         if self.purpose != Purpose::NewCluster {
-            self.ensure_unusable_in_the_cluster_too(&unusable).await?;
+            self.ensure_already_unusable(&unusable).await?;
         }
         let (timeline, lines) = self.history().await?;
         let end = lines.last().context("the recovery has begun no timeline")?.lsn;
@@ -169,7 +169,7 @@ impl Recovery<'_> {
     async fn replay(&self, backup: &Backup, stop: Stop) -> Result<(Replayed, Vec<Unusable>)> {
         let verified = async {
             let recovered = self.recover(backup, stop).await;
-            // A failed recovery has written there too.
+            // Verify even after a failure, because a failed recovery may also have written to the tablespaces.
             let places = self.places.clone();
             blocking(move || replayed_tablespaces::verify(&places)).await?;
             let replayed = recovered?;
@@ -199,7 +199,7 @@ impl Recovery<'_> {
             Err(error) => bail!("the recovery failed: {error}"),
         }
         let replayed = self.read_log().await?;
-        // PostgreSQL stops at the first commit after a time, even if the backup itself is later.
+        // PostgreSQL stops at the first commit after the target time, even if the backup itself is later than that time.
         if let (Some(time), None) = (self.target.and_then(RecoveryTarget::instant), &replayed.last_commit) {
             let is_after_backup = time.as_second() > backup.start_time()?.as_second();
             ensure!(is_after_backup, "the target was not reached: the backup is later than it");
@@ -207,9 +207,9 @@ impl Recovery<'_> {
         Ok(replayed)
     }
 
-    /// The last record of a replay that has found no commit after the target time, if it has every commit before that time.
+    /// For a replay that found no commit after the target time, returns its last record if it has every commit before that time.
     async fn end_that_reaches_target(&self) -> Result<Option<Lsn>> {
-        // A timeline that a restore has left has no commit after its last one. Its end shows that the archive is complete.
+        // A timeline that a restore has abandoned receives no more commits. Reaching its end proves that the archive is complete.
         if self.end.is_some() {
             return Ok(self.end);
         }
@@ -263,7 +263,7 @@ impl Recovery<'_> {
         tokio::fs::write(&auto_conf, [&backup.altered[..], b"\n", render::lines(&settings).as_bytes()].concat()).await?;
         tokio::fs::write(self.server.data.join("recovery.signal"), "").await?;
         self.progress.set(Activity::Recovering(self.server.log()));
-        let start = self.start_with_room_for_prepared_transactions();
+        let start = self.start_raising_prepared_limit();
         match self.choice() {
             Some(choice) => self.with_used_timelines(choice, start).await?,
             None => start.await?,
@@ -271,8 +271,9 @@ impl Recovery<'_> {
         Ok(tokio::fs::write(&auto_conf, &backup.altered).await?)
     }
 
-    /// The WAL may be from a time with a higher `max_prepared_transactions`. Its replay records that value in the control file.
-    async fn start_with_room_for_prepared_transactions(&self) -> Result<()> {
+    /// Starts the server, and raises `max_prepared_transactions` if the WAL is from a time with a higher value. The replay records that
+    /// value in the control file.
+    async fn start_raising_prepared_limit(&self) -> Result<()> {
         let mut options = self.server.options(self.archives);
         let mut raised_to = 0;
         // Restored data must start under the running cluster's limit.
@@ -294,7 +295,7 @@ impl Recovery<'_> {
 
     fn timeline_text(&self) -> String {
         let restored = self.choice().filter(|choice| choice.lacks_history).and_then(|choice| locked(&choice.outcome).restored.clone());
-        // PostgreSQL refuses a timeline's number without its history file.
+        // PostgreSQL rejects a numeric target timeline whose history file is missing.
         if restored.is_some_and(|backup| Some(Timeline(backup.timeline)) == self.timeline) {
             return "current".to_owned();
         }
@@ -319,8 +320,8 @@ impl Recovery<'_> {
         Ok(found)
     }
 
-    /// Fails unless the restore loses nothing by them.
-    async fn ensure_unusable_in_the_cluster_too(&self, unusable: &[Unusable]) -> Result<()> {
+    /// Fails unless each `unusable` object is also unusable in the running cluster, so that the restore loses nothing.
+    async fn ensure_already_unusable(&self, unusable: &[Unusable]) -> Result<()> {
         let login = Login::of(self.postgres);
         for Unusable { database, description } in unusable {
             let present = login.names(&format!("SELECT datname FROM pg_database WHERE oid = {}", database.unwrap_or_default())).await?;
@@ -333,7 +334,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The timeline that the running server has begun, and its history.
+    /// Returns the timeline that the running server has begun, and its history.
     async fn history(&self) -> Result<(Timeline, Vec<HistoryLine>)> {
         let current = self.server.login().names("SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)").await?;
         let timeline = Timeline(u32::from_str_radix(&current.concat(), 16)?);
@@ -341,31 +342,31 @@ impl Recovery<'_> {
         Ok((timeline, history::parse(&file)))
     }
 
-    /// The timelines that the recovery has followed, and where it has ended.
+    /// Returns the timelines that the recovery has followed, and the position at which it ended.
     async fn recovered_lineage(&self) -> Result<(Lineage, Lsn)> {
         let (_, mut lines) = self.history().await?;
         let last = lines.pop().context("the recovery has begun no timeline")?;
         Ok((Lineage::new(Timeline(last.timeline), &lines), last.lsn))
     }
 
-    /// Reads the replayed WAL backwards, for the last record that commits, aborts or prepares a transaction.
+    /// Searches the replayed WAL backwards for the last record that commits, aborts or prepares a transaction.
     async fn last_transaction(&self, backup: &Backup, replayed: &Replayed) -> Result<Stop> {
         let (lineage, end_of_replay) = self.recovered_lineage().await?;
         let segments = Segments::of(&backup.control).context("the control file has no segment size")?;
         let end_of_backup = replayed.end_of_backup.context("the server has not logged the end of the backup")?;
         let directory = self.places.work.join("wal");
         tokio::fs::create_dir_all(&directory).await?;
-        // After a switch, the replay ends at the start of a segment that the archive may not have.
+        // After a WAL switch, the replay ends at the start of a segment that the archive may not have.
         let last = segments.number(Lsn(end_of_replay.0.saturating_sub(1)));
         for number in (segments.number(end_of_backup)..=last).rev() {
-            // `pg_waldump` reads one timeline, and accepts any number for it. A record can continue in the next segment.
+            // `pg_waldump` reads a single timeline, and accepts any ID for it. A record can continue in the next segment.
             self.fetch(backup, &lineage.file(segments, number), &directory.join(segments.name(1, number))).await?;
             let _ = tokio::fs::remove_file(directory.join(segments.name(1, number + 2))).await;
             let start = segments.start(number).max(end_of_backup);
             let end = segments.start(number + 2).min(end_of_replay);
             let range = ["-r", "Transaction", "-t", "1", "-s", &start.to_string(), "-e", &end.to_string()].map(str::to_owned);
             if let Some(lsn) = self.last_in_dump(range, &directory).await? {
-                // PostgreSQL would not log the time of a commit after which it stops.
+                // Stop before the next record: PostgreSQL does not log the time of a commit if it stops right after that commit.
                 return Ok(Stop::Before(Lsn(lsn.0 + 1)));
             }
         }
@@ -385,17 +386,18 @@ impl Recovery<'_> {
         Ok(done.success())
     }
 
-    /// A range in which no record begins is an error to `pg_waldump`. The caller verifies the result, so errors are ignored.
+    /// Returns the position of the last transaction record in `range`. `pg_waldump` fails on a range in which no record begins, so its
+    /// errors are ignored. The caller verifies the result.
     async fn last_in_dump(&self, range: [String; 8], directory: &Path) -> Result<Option<Lsn>> {
-        // A segment can have more commits than the agent keeps of a program's output.
+        // Filter in the shell, because the list of a segment's commits can exceed the agent's limit on a program's output.
         let dump = Program::new("/bin/sh").args(["-c", r#""$@" | grep -E 'desc: (COMMIT|ABORT|PREPARE)' | tail -n 1"#, "sh"]);
         let dump = dump.arg(self.server.programs.directory.join("pg_waldump")).args(range).arg("-p").arg(directory).in_english();
         let done = self.server.scratch.run("pg_waldump", dump, self.work.cancel).await?;
         Ok(waldump::parse_record(&done.stdout).map(|record| record.lsn))
     }
 
-    /// Removes the recovered data, also from the tablespaces that the replay has created outside the work directory. Those from a catalogue
-    /// stay, so that the next attempt downloads only what has changed.
+    /// Removes the recovered data, including the tablespaces that the replay has created outside the work directory. Data that was restored
+    /// from a catalogue is kept, so that the next attempt downloads only the changed files.
     pub(super) async fn discard(&self) -> Result<()> {
         self.discard_log().await?;
         if self.choice().is_some() {
@@ -409,14 +411,14 @@ impl Recovery<'_> {
         blocking(remove).await.context("cannot remove the recovered data")
     }
 
-    /// Ends the last replay, and removes its log and the WAL that it has fetched.
+    /// Stops the last replay, and removes its log and the WAL that it has fetched.
     pub(super) async fn discard_log(&self) -> Result<()> {
         scratch::sweep(&self.places.work, None).await?;
         let paths = [self.places.work.join("wal"), self.places.work.join("pgbackrest"), self.server.log()];
         blocking(move || paths.iter().try_for_each(|path| tree::remove(path))).await.context("cannot remove the replay's files")
     }
 
-    /// Which backup the agent has chosen, and the damage that it has met.
+    /// Returns notes about the backup that the agent has chosen, and about any damage that it has found.
     pub(super) fn notes_on_backup(&self) -> Vec<String> {
         let Some(choice) = self.choice() else { return Vec::new() };
         choice.damage().into_iter().chain(choice.restored_label().map(|label| format!("restored the backup {label}"))).collect()
@@ -424,14 +426,14 @@ impl Recovery<'_> {
 }
 
 impl Recovered {
-    /// What the operator should know.
+    /// Returns the notes for the operator.
     pub(super) fn notes(&self) -> Vec<String> {
         let Self { timeline, end, .. } = self;
         let summary = format!("the recovery reached the target at {end}, with {}, and began timeline {timeline}", self.last_commit());
         [summary].into_iter().chain(self.unusable_note()).chain(self.prepared_note()).collect()
     }
 
-    /// Only the transaction manager knows their outcome, and it has probably forgotten them.
+    /// Lists the prepared transactions that return. Only the transaction manager knows their outcome, and it has probably forgotten them.
     fn prepared_note(&self) -> Option<String> {
         let names = Vec::from_iter(self.prepared.iter().map(|it| format!("{} in {}", it.literal, it.database)));
         let what = "these prepared transactions come back, and keep their locks until you run COMMIT PREPARED or ROLLBACK PREPARED";

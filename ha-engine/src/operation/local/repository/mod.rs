@@ -24,19 +24,19 @@ use crate::settings::repository::{KEEP_ALL, PROGRAM, Server};
 use crate::settings::shell_words::quote;
 use crate::settings::{CommandLine, Repository};
 
-/// The limit for a command that reads one small file.
-const READ: Duration = Duration::from_secs(30);
+/// The timeout for a command that reads one small file.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a command that grows with the repository may neither read nor write. It outlasts pgBackRest's own `io-timeout`.
-const STALL: Duration = Duration::from_secs(150);
+/// How long a command whose duration grows with the repository may do no I/O. It exceeds pgBackRest's own `io-timeout`.
+const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The same for an expiry. Deleting files on a file system counts as neither.
-const DELETION_STALL: Duration = Duration::from_secs(60 * 60);
+/// The stall timeout for an expiry. It is longer because deleting files on a file system counts as neither reading nor writing.
+const DELETION_STALL_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// The largest output that is read. It lists about two million segments.
-const MOST_OUTPUT: usize = 256 << 20;
+/// The maximum size of a command's output. It is enough to list about two million segments.
+const MAX_OUTPUT: usize = 256 << 20;
 
-/// What a node remembers of its repository, so that it fetches each file once.
+/// Cached content of the repository, so that the node fetches each file only once.
 #[derive(Debug, Default)]
 struct Cache {
     /// The text of each history file, by its path and Unix time.
@@ -45,7 +45,7 @@ struct Cache {
     last_commits: Vec<(Suspect, Option<i64>)>,
 }
 
-/// pgBackRest, with the options for one stanza.
+/// Runs pgBackRest with the options for one stanza.
 #[derive(Clone, Debug)]
 pub(in crate::operation) struct PgBackRest {
     pub(in crate::operation) repository: Repository,
@@ -63,45 +63,45 @@ impl PgBackRest {
         Ok(Self { repository: repository.clone(), arguments, cache: Arc::default() })
     }
 
-    /// The command with these `words` after the stanza's options.
-    pub(in crate::operation) fn command<S: Into<String>>(&self, words: impl IntoIterator<Item = S>) -> CommandLine {
-        let arguments = self.arguments.iter().cloned().chain(words.into_iter().map(Into::into)).collect();
+    /// Returns the command line with these `args` after the stanza's options.
+    pub(in crate::operation) fn command<S: Into<String>>(&self, args: impl IntoIterator<Item = S>) -> CommandLine {
+        let arguments = self.arguments.iter().cloned().chain(args.into_iter().map(Into::into)).collect();
         CommandLine { program: PROGRAM.to_owned(), arguments }
     }
 
-    /// The command with these `words`, for a message.
-    pub(in crate::operation) fn shown(&self, words: &str) -> String {
-        format!("{PROGRAM} {} {words}", Vec::from_iter(self.arguments.iter().map(|word| quote(word))).join(" "))
+    /// Formats the command line with these `args`, for use in a message.
+    pub(in crate::operation) fn shown(&self, args: &str) -> String {
+        format!("{PROGRAM} {} {args}", Vec::from_iter(self.arguments.iter().map(|word| quote(word))).join(" "))
     }
 
     pub(in crate::operation) fn missing_stanza_remedy(&self) -> String {
         format!("mount the repository, or if its content is lost, run `{}` on the primary", self.shown("--no-online stanza-create"))
     }
 
-    /// Runs a command whose standard output is data.
-    async fn attempt(&self, words: &[&str]) -> Result<Finished> {
+    /// Runs a command whose standard output is data, and leaves the exit status to the caller.
+    async fn try_run(&self, args: &[&str]) -> Result<Finished> {
         let program = Program::new(PROGRAM).args(&self.arguments).args(["--log-level-console=off", "--log-level-stderr=warn"]);
-        match program.args(words).in_directory("/").keeping(MOST_OUTPUT).patience(STALL).run(&Cancel::never(), None).await {
+        match program.args(args).in_directory("/").keeping(MAX_OUTPUT).patience(STALL_TIMEOUT).run(&Cancel::never(), None).await {
             Err(RunError::Io { source, .. }) => bail!("cannot run `{PROGRAM}`: {source}; install it"),
             done => Ok(done?),
         }
     }
 
-    async fn run(&self, words: &[&str]) -> Result<String> {
-        let done = self.attempt(words).await?;
+    async fn run(&self, args: &[&str]) -> Result<String> {
+        let done = self.try_run(args).await?;
         ensure!(done.success(), "{}", errors_in(&done.stderr));
-        ensure!(done.stdout.len() < MOST_OUTPUT, "its listing has more than {} MiB", MOST_OUTPUT >> 20);
+        ensure!(done.stdout.len() < MAX_OUTPUT, "its listing has more than {} MiB", MAX_OUTPUT >> 20);
         Ok(done.stdout)
     }
 
-    async fn read(&self, words: &[&str]) -> Result<String> {
-        let words = [&["--repo=1", "--io-timeout=10"], words].concat();
-        let late = |_| anyhow!("it has not responded within {} s", READ.as_secs());
-        Deadline::after(READ).bound("the repository", self.run(&words)).await.map_err(late)?
+    async fn read(&self, args: &[&str]) -> Result<String> {
+        let args = [&["--repo=1", "--io-timeout=10"], args].concat();
+        let timed_out = |_| anyhow!("it has not responded within {} s", READ_TIMEOUT.as_secs());
+        Deadline::after(READ_TIMEOUT).bound("the repository", self.run(&args)).await.map_err(timed_out)?
     }
 
-    async fn info(&self, more: &[&str]) -> Result<Info> {
-        let json = self.read(&[more, &["--output=json", "info"]].concat()).await?;
+    async fn info(&self, extra_args: &[&str]) -> Result<Info> {
+        let json = self.read(&[extra_args, &["--output=json", "info"]].concat()).await?;
         Info::parse(&json).map_err(|error| anyhow!(abridged(&format!("{error:#}"))))
     }
 
@@ -113,7 +113,7 @@ impl PgBackRest {
         self.read_catalogue().await.with_context(|| format!("cannot read the repository {}", self.repository))
     }
 
-    /// The backups are read first, so the listing has the WAL of each.
+    /// Reads the backups before the archive listing, so that the listing includes the WAL of every backup.
     async fn read_catalogue(&self) -> Result<Catalogue> {
         let info = self.info(&[]).await?;
         if !info.has_stanza() {
@@ -137,13 +137,13 @@ impl PgBackRest {
         Ok(blocking(move || info.with_archive(&listing, &histories)).await)
     }
 
-    /// The times in the last of the archived `segments` for which `is_enough` holds. They are listed newest first, and belong to the
-    /// system in `data`.
+    /// Returns the times in the newest of the archived `segments` for which `is_enough` holds. `segments` is ordered newest first, and
+    /// belongs to the system in `data`.
     pub(in crate::operation) async fn last_times(&self, segments: &[String], data: &Path, is_enough: fn(&Times) -> bool) -> Result<Times> {
         let file = data.join("pg_wal/RECOVERYXLOG.times");
         let (path, destination) = (format!("--pg1-path={}", data.display()), file.display().to_string());
         for name in segments {
-            let done = self.attempt(&["--repo=1", "--no-archive-async", &path, "archive-get", name, &destination]).await?;
+            let done = self.try_run(&["--repo=1", "--no-archive-async", &path, "archive-get", name, &destination]).await?;
             ensure!(done.success(), "cannot fetch {name}: {}", errors_in(&done.stderr));
             let file = file.clone();
             let times = blocking(move || records::times_in(&file).and_then(|times| tree::remove(&file).map(|()| times))).await?;
@@ -172,38 +172,38 @@ impl PgBackRest {
         Ok(commits)
     }
 
-    /// Fails if this user could not archive into a directory, as on a read-only mount. A child process asks, because a mount can hang.
+    /// Fails if this user cannot write to the archive directory, as on a read-only mount. Uses a child process, because a mount can hang.
     pub(in crate::operation) async fn ensure_writable(&self) -> Result<()> {
         let Some(directory) = self.repository.directory() else { return Ok(()) };
         let archive = directory.join("archive").join(&self.repository.stanza);
-        let done = Program::new("test").arg("-w").arg(&archive).run(&Cancel::never(), Some(Deadline::after(READ))).await?;
+        let done = Program::new("test").arg("-w").arg(&archive).run(&Cancel::never(), Some(Deadline::after(READ_TIMEOUT))).await?;
         ensure!(done.success(), "cannot write to {}", archive.display());
         Ok(())
     }
 
     pub(in crate::operation) async fn annotate(&self, label: &str, key: &str, value: &str) -> Result<()> {
-        let words = ["--repo=1", &format!("--set={label}"), &format!("--annotation={key}={value}"), "annotate"];
-        self.run(&words).await.map(drop).with_context(|| format!("cannot annotate the backup {label}"))
+        let args = ["--repo=1", &format!("--set={label}"), &format!("--annotation={key}={value}"), "annotate"];
+        self.run(&args).await.map(drop).with_context(|| format!("cannot annotate the backup {label}"))
     }
 
-    /// Makes the system in the directory `data` the stanza's current one. `action` is `stanza-create` or `stanza-upgrade`.
+    /// Makes the system in the directory `data` the stanza's current system. `action` is `stanza-create` or `stanza-upgrade`.
     pub(in crate::operation) async fn register(&self, action: &str, data: &Path) -> Result<()> {
-        let words = [&format!("--pg1-path={}", data.display()), "--no-online", action];
-        self.run(&words).await.map(drop).with_context(|| format!("`{PROGRAM} {action}` has failed"))
+        let args = [&format!("--pg1-path={}", data.display()), "--no-online", action];
+        self.run(&args).await.map(drop).with_context(|| format!("`{PROGRAM} {action}` has failed"))
     }
 
-    /// Deletes a full backup, and those that depend on it.
+    /// Deletes a full backup, and the backups that depend on it.
     pub(in crate::operation) async fn delete(&self, label: &str) -> Result<()> {
         self.expire(KEEP_ALL, &[&format!("--set={label}")]).await.with_context(|| format!("cannot delete the backup {label}"))
     }
 
-    /// Deletes the WAL from before all backups, of which `full_count` are full ones.
+    /// Deletes the WAL that precedes all backups. `full_count` is the number of full backups.
     pub(in crate::operation) async fn delete_old_wal(&self, full_count: usize) -> Result<()> {
         self.expire(&full_count.to_string(), &[]).await.context("cannot delete the WAL of the expired backups")
     }
 
-    /// Overrides each of pgBackRest's own rules, which a file or a variable may set.
-    async fn expire(&self, wal_of_last: &str, more: &[&str]) -> Result<()> {
+    /// Runs `expire`, and overrides all of pgBackRest's own retention options, which a file or an environment variable may set.
+    async fn expire(&self, wal_of_last: &str, extra_args: &[&str]) -> Result<()> {
         let rules = [
             "--repo=1",
             "--repo1-retention-full-type=count",
@@ -212,8 +212,8 @@ impl PgBackRest {
             "--repo1-retention-archive-type=full",
             &format!("--repo1-retention-archive={wal_of_last}"),
         ];
-        let program = Program::new(PROGRAM).args(&self.arguments).args(rules).args(more).arg("expire").in_directory("/");
-        let done = program.patience(DELETION_STALL).run(&Cancel::never(), None).await?;
+        let program = Program::new(PROGRAM).args(&self.arguments).args(rules).args(extra_args).arg("expire").in_directory("/");
+        let done = program.patience(DELETION_STALL_TIMEOUT).run(&Cancel::never(), None).await?;
         ensure!(done.success(), "{}", errors_in(&format!("{}\n{}", done.stdout, done.stderr)));
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Reads the times of the records in a WAL segment. `pg_waldump` prints none for a checkpoint or a restore point. All functions block.
+//! Reads the timestamps of the records in a WAL segment. `pg_waldump` prints none for a checkpoint or a restore point. All functions block.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -11,17 +11,17 @@ const PAGE_HEADER: usize = 24;
 const LONG_PAGE_HEADER: usize = 40;
 const RECORD_HEADER: usize = 24;
 
-/// A longer record is skipped. Only a commit with very many subtransactions or dropped files has that size.
-const LONGEST_BODY: u64 = 16 << 20;
+/// The size above which a record is skipped. Only a commit with very many subtransactions or dropped files is that large.
+const MAX_BODY_SIZE: u64 = 16 << 20;
 
-/// 2000-01-01, from which PostgreSQL counts microseconds.
+/// 2000-01-01 in Unix microseconds. PostgreSQL counts its timestamps from that date.
 const POSTGRESQL_EPOCH: i64 = 946_684_800_000_000;
 
-/// The last times in a segment.
+/// The latest timestamps in a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::operation) struct Times {
     pub(in crate::operation) commit: Option<Timestamp>,
-    /// That of a commit, an abort, a checkpoint or a restore point.
+    /// The latest time of any commit, abort, checkpoint or restore point.
     pub(in crate::operation) any: Option<Timestamp>,
 }
 
@@ -43,7 +43,7 @@ fn read_records(mut file: impl Read, times: &mut Times) -> io::Result<()> {
     }
     let address = u64_at(&first, 8).unwrap_or_default();
     let mut stream = Payload { file, page_size, address, left: page_size - LONG_PAGE_HEADER as u64 };
-    // The segment may begin with the rest of an earlier record.
+    // The segment may begin with the remainder of an earlier record.
     skip(&mut stream, u64::from(u32_at(&first, 16)).next_multiple_of(8))?;
 
     let mut last_link = 0;
@@ -51,13 +51,13 @@ fn read_records(mut file: impl Read, times: &mut Times) -> io::Result<()> {
         let mut header = [0; RECORD_HEADER];
         stream.read_exact(&mut header)?;
         let link = u64_at(&header, 8).unwrap_or_default();
-        // Each record points to the one before it. Anything else is the unused rest of the segment.
+        // Each record points to the previous one. Anything else is the unused remainder of the segment.
         let Some(length) = u64::from(u32_at(&header, 0)).checked_sub(RECORD_HEADER as u64).filter(|_| link > last_link || last_link == 0)
         else {
             return Ok(());
         };
         last_link = link;
-        let Some(kind) = Kind::of(header[17], header[16]).filter(|_| length <= LONGEST_BODY) else {
+        let Some(kind) = Kind::of(header[17], header[16]).filter(|_| length <= MAX_BODY_SIZE) else {
             skip(&mut stream, length.next_multiple_of(8))?;
             continue;
         };
@@ -71,7 +71,7 @@ fn read_records(mut file: impl Read, times: &mut Times) -> io::Result<()> {
     }
 }
 
-/// The records that have a time.
+/// The record types that have a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Commit,
@@ -95,7 +95,7 @@ impl Kind {
 
     fn time(self, data: &[u8]) -> Option<Timestamp> {
         if self == Self::Checkpoint {
-            // The fields before the Unix time differ between versions, and those after it take 16 bytes.
+            // Count from the end: the fields before the Unix time differ between versions, and those after it always take 16 bytes.
             let seconds = u64_at(data, data.len().checked_sub(24)?)?;
             return Timestamp::from_second(seconds.cast_signed()).ok();
         }
@@ -103,7 +103,7 @@ impl Kind {
     }
 }
 
-/// The data of a record that refers to no block.
+/// Returns the main data of a record that has no block references.
 fn main_data(body: &[u8]) -> Option<&[u8]> {
     const TOP_TRANSACTION: u8 = 252;
     const ORIGIN: u8 = 253;
@@ -121,7 +121,7 @@ fn main_data(body: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// The bytes of a segment without its page headers. It ends at the first page from an earlier use of the file.
+/// Reads the bytes of a segment without its page headers. Ends at the first page that is left from an earlier use of the file.
 struct Payload<R> {
     file: R,
     page_size: u64,
@@ -167,7 +167,7 @@ mod tests {
 
     const PAGE: usize = 1024;
 
-    /// A segment with these records, each as its resource manager, its info byte and its data.
+    /// Builds a segment with these records. Each record is its resource manager, its info byte and its data.
     fn segment(records: &[(u8, u8, Vec<u8>)]) -> Vec<u8> {
         let mut payload = Vec::new();
         for ((manager, info, data), link) in records.iter().zip(1_u64..) {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_found_behind_records_that_span_pages() {
+    fn times_are_read_after_records_that_span_pages() {
         let commit = (1, 0x80, 5_000_000_i64.to_ne_bytes().to_vec());
         let checkpoint = (0, 0x10, [&[0; 64][..], &946_684_809_i64.to_ne_bytes(), &[0; 16]].concat());
         let mut times = Times::default();
