@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   archiver, logical consumers ─► checkpoint on the primary ─► each standby replays it, and runs a restartpoint ─► the hold
-//!                                  └───────────────── again, while that gets shorter ──────────────────────────┘
+//!                                  └───────────── repeated while the rounds get shorter ───────────────────────┘
 //! ```
 //!
 //! Clients keep dirtying buffers in the meantime, so each round flushes the writes from the previous one.

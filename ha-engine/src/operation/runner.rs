@@ -36,7 +36,7 @@ pub(super) struct Session {
     pub(super) id: u64,
     attempted: Vec<Attempt>,
     failure: Option<String>,
-    /// The end of the timeline that a restore leaves.
+    /// The last record of the timeline that a restore abandons.
     pub(super) final_record: Option<Lsn>,
     /// The token with which this standby requests the new files.
     pub(super) token: String,

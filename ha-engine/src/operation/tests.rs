@@ -257,7 +257,7 @@ fn finished_restore_resumes_only_until_members_finish() {
     }
 }
 
-/// A primary whose table files have changed stays stopped only if it has such a successor, or if another member already leads.
+/// A primary whose table files have changed stays stopped only if a standby can take over, or another member already leads.
 #[test]
 fn successor_must_be_caught_up_and_promotable() {
     let behind = || Progress::Behind(String::new());

@@ -29,7 +29,7 @@ use crate::stall::Stall;
 /// The first version whose slots `pg_upgrade` keeps.
 pub(super) const KEEPS_SLOTS: u32 = 17;
 
-/// How long the clients are held for a consumer that makes no progress. `pg_recvlogical` confirms its position every 10 s.
+/// How long a consumer may make no progress while clients are held. `pg_recvlogical` confirms its position every 10 s.
 const STALL_TIMEOUT_DURING_HOLD: Duration = Duration::from_secs(15);
 
 /// How long a consumer may make no progress while clients are still served. A subscriber reports nothing during a transaction, or while it

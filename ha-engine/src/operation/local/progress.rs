@@ -46,7 +46,7 @@ impl Progress {
 }
 
 impl Activity {
-    /// Blocks.
+    /// Returns the progress text, for which it may read logs or directory sizes. Blocks.
     fn describe(self) -> Option<String> {
         match self {
             Self::Text(text) => Some(text),

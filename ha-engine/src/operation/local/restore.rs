@@ -188,7 +188,7 @@ fn destination(places: &Places, link: &Path, restored: &Path) -> PathBuf {
     fs::canonicalize(places.data.join("pg_tblspc").join(oid)).unwrap_or_else(|_| places.returned_tablespaces().join(oid))
 }
 
-/// Blocks.
+/// Returns the destinations of the restored tablespaces that the current data does not have. Blocks.
 fn dropped_tablespace_paths(places: &Places) -> Result<Vec<PathBuf>> {
     let live = places.volumes();
     let all = volumes::tablespace_links(&places.new_data()).into_iter().map(|(link, restored)| destination(places, &link, &restored));

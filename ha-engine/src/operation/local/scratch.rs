@@ -141,7 +141,7 @@ pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
     }
 }
 
-/// Blocks.
+/// Sends `stop` to a server process, and `SIGKILL` to any other process. Blocks.
 fn terminate(process: &Process, stop: Signal) {
     // The postmaster stops its checkpointer. A signal from here would cause a read, which would look like progress.
     if is_checkpointer(process.pid()) && stop == Signal::SIGINT {

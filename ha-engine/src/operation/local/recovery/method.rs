@@ -127,7 +127,7 @@ impl Recovery<'_> {
     }
 }
 
-/// Blocks.
+/// Fails unless the restored backup is of the `installed` major version. Blocks.
 fn check_version(places: &Places, installed: u32) -> Result<()> {
     let restored = data_dir::major_version(&places.new_data()).context("the backup has no PG_VERSION")? / 10_000;
     ensure!(restored == installed, "the backup is of PostgreSQL {restored}, not {installed}; set `postgresql.bin_dir` on every node");

@@ -454,7 +454,7 @@ impl Replayed {
         self.last_commit.as_ref().map_or("no commit after the backup".to_owned(), |time| format!("its last commit at {time}"))
     }
 
-    /// Blocks.
+    /// Parses the server log of a recovery. Blocks.
     fn read(log: &Path) -> Result<Self> {
         let mut found = Self::default();
         for line in BufReader::new(fs::File::open(log)?).split(b'\n') {
