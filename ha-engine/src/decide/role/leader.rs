@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::Role;
 
-use super::logins;
-use super::{handover, replica, standby};
+use super::{logins, promotion, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::{history, inherited, race, rollback, stray};
 use crate::decide::fencing::watchdog;
@@ -42,7 +41,7 @@ fn may_have_outdated_election(c: &Cycle<'_>) -> bool {
 /// Releases the lock before a delayed promotion in asynchronous mode, if a member with more WAL has become eligible since the
 /// election. Returns a status line if so.
 pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed {
+    if !promotion::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed {
         return Ok(None);
     }
     let Some(member) = race::member_with_more_wal(c)? else { return Ok(None) };
@@ -131,7 +130,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     }
     if !c.paused() && c.state.server.critical == Critical::Done(false) {
         // Release the lock even if `/sync` cannot be restored.
-        handover::restore_sync_key(c)?;
+        promotion::restore_sync_key(c)?;
         c.warn("Releasing the leader key voluntarily because the pre-promote script failed");
         c.state.lock.released_at = Some(c.now.moment);
         c.state.server.critical = Critical::Idle;
@@ -154,11 +153,11 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         c.wake_at(c.now.moment + PREPARE_AGAIN);
         return Ok(as_primary.to_owned());
     }
-    let overdue = handover::are_names_overdue(c);
-    handover::count_attempt(c);
+    let overdue = promotion::are_names_overdue(c);
+    promotion::count_attempt(c);
     // `/sync` must describe this node's standbys before it accepts writes.
     let prepared = sync::prepare_promotion(c, overdue)?;
-    handover::note_preparation(c, prepared == Prepared::NotYet);
+    promotion::note_preparation(c, prepared == Prepared::NotYet);
     match prepared {
         Prepared::Done => {}
         // `/sync` changed after the election. Release the lock and hold a new election.

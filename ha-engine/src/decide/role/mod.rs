@@ -6,6 +6,7 @@ pub(crate) mod handover;
 pub(super) mod leader;
 mod logins;
 pub(super) mod missing_wal;
+mod promotion;
 pub(super) mod reconnect;
 pub(super) mod replay;
 pub(super) mod replica;
