@@ -16,24 +16,24 @@ use crate::postgres::{LocalPostgres, locked};
 use crate::settings::{EffectiveSettings, SyncMode, by_role, cluster_wide};
 use crate::types::observation::PendingRestarts;
 
-/// Timeout for the queries.
-const QUESTION: Duration = Duration::from_secs(5);
+/// The timeout of each query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest wait for the server's processes to reload the configuration.
-const SETTLE: Duration = Duration::from_secs(1);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When the backend last loaded its configuration.
-const LOADED: &str = "SELECT pg_catalog.pg_conf_load_time()";
+/// Returns the time at which the backend last loaded its configuration.
+const CONF_LOAD_TIME_SQL: &str = "SELECT pg_catalog.pg_conf_load_time()";
 
-/// Where the server listens until it is restarted.
-const ADDRESS: [&str; 3] = ["listen_addresses", "port", "unix_socket_directories"];
+/// The parameters that set the server's address. A change takes effect only after a restart.
+const ADDRESS_PARAMETERS: [&str; 3] = ["listen_addresses", "port", "unix_socket_directories"];
 
 /// Parameters that only the agent controls. A running server's values are ignored.
-const OURS: [&str; 3] = ["cluster_name", "listen_addresses", "port"];
+const AGENT_PARAMETERS: [&str; 3] = ["cluster_name", "listen_addresses", "port"];
 
 impl LocalPostgres {
-    /// Returns `false`, without writing anything, if an adopted server's parameters cannot be read yet. Later attempts use the new
-    /// settings, which may contain a new password.
+    /// Applies `settings`. Returns `false`, without writing anything, if an adopted server's parameters cannot be read yet. Later attempts
+    /// use the new settings, which may contain a new password.
     pub(crate) async fn adopt_settings(&self, settings: Arc<EffectiveSettings>, force_reload: bool) -> bool {
         let former = self.settings();
         *locked(&self.configured) = Arc::clone(&settings);
@@ -43,7 +43,7 @@ impl LocalPostgres {
             *locked(&self.settings) = settings;
             return false;
         }
-        let has_new_verdict = self.vet(&settings).await;
+        let substitutes_changed = self.vet(&settings).await;
         // Separate statements: both lock the cached state.
         let major = self.cached().major;
         let mut assembled = parameters::assemble(&settings, major, &self.sync_names(&settings));
@@ -65,11 +65,11 @@ impl LocalPostgres {
         *locked(&self.settings) = Arc::clone(&settings);
         let mut plan = plan;
         plan.conf_changed |= former.manages_standby_slots() != settings.manages_standby_slots();
-        plan.conf_changed |= has_new_verdict;
-        plan.hba_changed |= has_new_verdict;
-        plan.ident_changed |= has_new_verdict;
+        plan.conf_changed |= substitutes_changed;
+        plan.hba_changed |= substitutes_changed;
+        plan.ident_changed |= substitutes_changed;
         plan.hosts_changed |= former.postgresql.pg_hosts() != settings.postgresql.pg_hosts();
-        // The value may have changed during the query.
+        // `synchronous_standby_names` may have changed during the query.
         self.sync_names(&settings).apply(&mut plan.parameters, &settings.postgresql);
         {
             let mut cached = self.cached();
@@ -88,12 +88,12 @@ impl LocalPostgres {
         if self.has_unread_parameters().await {
             return false;
         }
-        let known = self.cached().major.is_some();
-        if !known || !(running || force_reload) {
+        let is_version_known = self.cached().major.is_some();
+        if !is_version_known || !(running || force_reload) {
             // No data directory or no running server: the next start writes everything.
             return true;
         }
-        self.take_into_use(&plan, force_reload).await;
+        self.write_and_reload(&plan, force_reload).await;
         true
     }
 
@@ -115,7 +115,7 @@ impl LocalPostgres {
     async fn plan_reload(&self, former: &EffectiveSettings, settings: &EffectiveSettings, new: Parameters) -> Result<ReloadPlan, SqlError> {
         let old = self.cached().parameters.clone();
         let names = reload::names_to_query(&old, &new);
-        let rows = if names.is_empty() { Vec::new() } else { self.setting_rows(&names, Deadline::after(QUESTION)).await? };
+        let rows = if names.is_empty() { Vec::new() } else { self.setting_rows(&names, Deadline::after(QUERY_TIMEOUT)).await? };
         let (former, settings) = (&former.postgresql, &settings.postgresql);
         Ok(reload::plan(&Change {
             old: &old,
@@ -128,12 +128,12 @@ impl LocalPostgres {
         }))
     }
 
-    /// The plan when the server's values cannot be read: write everything and let the server find the changes. Otherwise a new
+    /// Returns the plan for a server whose values cannot be read: write every file and let the server find the changes. Otherwise a new
     /// `pg_hba.conf` line would be missed until the next start.
     fn plan_without_comparison(&self, parameters: Parameters) -> ReloadPlan {
         let pending = self.state.borrow().pending_restart.clone();
         let former = self.cached().parameters.clone();
-        let address_pending = ADDRESS.iter().any(|name| former.get(name) != parameters.get(name));
+        let address_pending = ADDRESS_PARAMETERS.iter().any(|name| former.get(name) != parameters.get(name));
         ReloadPlan {
             parameters,
             conf_changed: true,
@@ -146,28 +146,28 @@ impl LocalPostgres {
         }
     }
 
-    /// Writes what changed, reloads, and publishes what waits for a restart.
-    async fn take_into_use(&self, plan: &ReloadPlan, force: bool) {
-        let failed = |file: &str, error: std::io::Error| tracing::error!("{file} could not be written: {error}");
+    /// Writes the changed files, reloads the server, and publishes the parameters that are pending a restart.
+    async fn write_and_reload(&self, plan: &ReloadPlan, force: bool) {
+        let log_failure = |file: &str, error: std::io::Error| tracing::error!("{file} could not be written: {error}");
         if (plan.conf_changed || force)
             && let Err(error) = self.write_postgresql_conf(None).await
         {
-            failed("postgresql.conf", error);
+            log_failure("postgresql.conf", error);
         }
         if (plan.hba_changed || force)
             && let Err(error) = self.write_hba().await
         {
-            failed("pg_hba.conf", error);
+            log_failure("pg_hba.conf", error);
         }
         if (plan.ident_changed || force)
             && let Err(error) = self.write_ident().await
         {
-            failed("pg_ident.conf", error);
+            log_failure("pg_ident.conf", error);
         }
         if (plan.hosts_changed || force)
             && let Err(error) = self.write_hosts().await
         {
-            failed("pg_hosts.conf", error);
+            log_failure("pg_hosts.conf", error);
         }
         let mut pending = plan.pending.clone();
         if force || plan.conf_changed || plan.hba_changed || plan.ident_changed || plan.hosts_changed {
@@ -195,13 +195,13 @@ impl LocalPostgres {
         if self.server_state() != ServerState::Running {
             return None;
         }
-        let (rows, _) = self.heartbeat.query(&self.target(), LOADED, Deadline::after(QUESTION)).await.ok()?;
+        let (rows, _) = self.heartbeat.query(&self.target(), CONF_LOAD_TIME_SQL, Deadline::after(QUERY_TIMEOUT)).await.ok()?;
         rows.first()?.text(0).map(str::to_owned)
     }
 
     /// Waits until the agent's backend has reloaded the configuration. Each process reloads independently.
     async fn wait_for_reload(&self, before: Option<String>) {
-        let limit = Deadline::after(SETTLE);
+        let limit = Deadline::after(RELOAD_TIMEOUT);
         while !limit.has_passed() {
             tokio::time::sleep(Duration::from_millis(20)).await;
             let now = self.loaded_at().await;
@@ -211,14 +211,14 @@ impl LocalPostgres {
         }
     }
 
-    /// The parameters that the server reports as pending a restart.
+    /// Returns the parameters that the server reports as pending a restart.
     async fn pending_after_reload(&self, planned: &PendingRestarts) -> Result<PendingRestarts, SqlError> {
         let sql = format!(
             "SELECT name, pg_catalog.current_setting(name), unit, vartype FROM pg_catalog.pg_settings \
              WHERE pending_restart AND pg_catalog.lower(name) <> ALL({})",
             text_array(reload::skipped_names())
         );
-        let (rows, _) = self.heartbeat.query(&self.target(), &sql, Deadline::after(QUESTION)).await?;
+        let (rows, _) = self.heartbeat.query(&self.target(), &sql, Deadline::after(QUERY_TIMEOUT)).await?;
         let mut found = Vec::new();
         for row in &rows {
             let text = |column| row.text(column).unwrap_or_default().to_owned();
@@ -240,7 +240,7 @@ impl LocalPostgres {
     /// Reads an adopted server's parameters if that has not succeeded yet. Writing its files first would lose them.
     pub(crate) async fn make_sure_of_parameters(&self) -> Result<(), SqlError> {
         let unread = self.server_state() == ServerState::Running && self.cached().unread;
-        if unread { self.load_running_parameters(self.role(), Deadline::after(QUESTION)).await } else { Ok(()) }
+        if unread { self.load_running_parameters(self.role(), Deadline::after(QUERY_TIMEOUT)).await } else { Ok(()) }
     }
 
     /// Adopts the values of a running server, so that only differences count as changes and a rewrite of its files preserves them.
@@ -252,21 +252,21 @@ impl LocalPostgres {
              OR pg_catalog.lower(name) = ANY({})) AND pg_catalog.lower(name) <> ALL({})",
             literal(&self.paths().postgresql_conf.to_string_lossy()),
             text_array(cluster_wide),
-            text_array(OURS),
+            text_array(AGENT_PARAMETERS),
         );
         let (rows, _) = self.heartbeat.query(&self.target(), &sql, deadline).await?;
         let pairs: Vec<(&str, &str)> = rows.iter().filter_map(|row| Some((row.text(0)?, row.text(1).unwrap_or_default()))).collect();
         let (recovery, server): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|(name, _)| gucs::is_recovery(name));
         let has_pinned_wal = self.has_pinned_wal().await;
         let mut cached = self.cached();
-        let ours: Vec<(String, String)> =
-            OURS.iter().filter_map(|name| Some(((*name).to_owned(), cached.parameters.get(name)?.to_owned()))).collect();
+        let agent_values: Vec<(String, String)> =
+            AGENT_PARAMETERS.iter().filter_map(|name| Some(((*name).to_owned(), cached.parameters.get(name)?.to_owned()))).collect();
         let mut parameters: Parameters = server.into_iter().collect();
-        for (name, value) in ours {
+        for (name, value) in agent_values {
             parameters.insert(name, value);
         }
         if has_pinned_wal {
-            // The previous agent has overridden it for a while.
+            // The previous agent has overridden `wal_recycle` temporarily, so keep the configured value.
             parameters.set("wal_recycle", cached.parameters.get("wal_recycle"));
         }
         cached.parameters = parameters;

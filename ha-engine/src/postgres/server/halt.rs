@@ -10,14 +10,14 @@ use crate::postgres::{LocalPostgres, locked};
 use crate::types::server::StopMode;
 
 /// How long each shutdown mode has to end the sessions.
-const LIMIT: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(10);
+const STAGE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Orders launches and a halt. A launch runs on a blocking thread, which outlives the runtime's tasks.
+/// Serializes postmaster launches with a halt. A launch runs on a blocking thread, which outlives the runtime's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Launcher {
     pub(crate) halted: bool,
-    /// The last postmaster, which may have no pid file yet.
+    /// The most recently launched postmaster, which may have no pid file yet.
     last: Option<Process>,
 }
 
@@ -47,9 +47,9 @@ impl LocalPostgres {
             // A fast shutdown still sends all WAL to the standbys, and needs no supervision once the sessions have ended.
             server.signal_stop(StopMode::Fast);
             let is_stopping = || PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"));
-            if !happens(|| !server.is_alive() || (is_stopping() && server.client_backends().is_empty())) {
+            if !wait_until(|| !server.is_alive() || (is_stopping() && server.client_backends().is_empty())) {
                 server.signal_stop(StopMode::Immediate);
-                if !happens(|| !server.is_alive()) {
+                if !wait_until(|| !server.is_alive()) {
                     processes::kill_tree(server.pid());
                 }
             } else if server.is_alive() {
@@ -60,14 +60,14 @@ impl LocalPostgres {
     }
 }
 
-/// Whether `condition` holds within [`LIMIT`].
-fn happens(condition: impl Fn() -> bool) -> bool {
-    let end = BootClock.now() + LIMIT;
+/// Polls `condition` for at most [`STAGE_TIMEOUT`]. Returns whether it became true.
+fn wait_until(condition: impl Fn() -> bool) -> bool {
+    let end = BootClock.now() + STAGE_TIMEOUT;
     while !condition() {
         if BootClock.now() >= end {
             return false;
         }
-        std::thread::park_timeout(POLL);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
     true
 }

@@ -1,7 +1,7 @@
 //! Finds the end of a stopping primary's commits before its shutdown checkpoint, which can take minutes.
 //!
-//! A fast shutdown leaves asynchronous commits in the WAL buffers, and accepts no query that could flush them. A smart shutdown admits no
-//! new session either, but keeps the agent's. The agent terminates the others itself, flushes the WAL, and then makes the shutdown fast.
+//! A fast shutdown leaves asynchronous commits in the WAL buffers, and accepts no query that could flush them. A smart shutdown also
+//! rejects new sessions, but keeps the agent's. The agent terminates the other sessions, flushes the WAL, then requests a fast shutdown.
 
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ use crate::postgres::timeline::waldump;
 use crate::postgres::{LocalPostgres, blocking};
 
 /// How long a server that may be hung can delay its shutdown.
-const FIRST_QUERY: Duration = Duration::from_secs(2);
-/// The limit of the later queries, one of which waits for an fsync.
-const QUERY: Duration = Duration::from_secs(10);
+const FIRST_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of the later queries, one of which waits for an fsync.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const TIMELINE: &str = "SELECT pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) \
     WHERE NOT pg_catalog.pg_is_in_recovery()";
@@ -29,7 +29,8 @@ const TIMELINE: &str = "SELECT pg_catalog.substr(pg_catalog.pg_walfile_name(pg_c
 pub(crate) const END_WRITERS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
     AND (datid IS NOT NULL AND backend_type <> 'walsender' OR backend_type = 'logical replication launcher')";
 
-/// A commit flushes the WAL only if its transaction has an ID and has written a record. Logical consumers see no restore point.
+/// Flushes the WAL with a commit. A commit flushes only if its transaction has an ID and has written a record. That record is a restore
+/// point, which logical consumers do not see.
 const FLUSH: &str = "BEGIN; SET LOCAL synchronous_commit = local; \
     SELECT pg_catalog.pg_create_restore_point('quorate: sessions ended'), pg_catalog.txid_current(); COMMIT";
 
@@ -41,21 +42,21 @@ impl LocalPostgres {
     }
 
     async fn end_sessions(&self, postmaster: &Process) -> Option<LastCommit> {
-        let rows = self.query_while_stopping(TIMELINE, FIRST_QUERY).await?;
+        let rows = self.query_while_stopping(TIMELINE, FIRST_QUERY_TIMEOUT).await?;
         let timeline = Timeline(u32::from_str_radix(rows.first()?.text(0)?, 16).ok()?);
         postmaster.signal(Signal::SIGTERM);
         let began = Instant::now();
         loop {
             let data_dir = self.data_dir();
-            let admits_none =
+            let rejects_connections =
                 blocking(move || PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"))).await;
-            let writers = self.query_while_stopping(END_WRITERS, QUERY).await?;
-            if admits_none && writers.is_empty() {
+            let writers = self.query_while_stopping(END_WRITERS, QUERY_TIMEOUT).await?;
+            if rejects_connections && writers.is_empty() {
                 break;
             }
             tokio::time::sleep(polling::pause_after(began.elapsed())).await;
         }
-        let end = self.query_while_stopping(FLUSH, QUERY).await?.first()?.value(0)?;
+        let end = self.query_while_stopping(FLUSH, QUERY_TIMEOUT).await?.first()?.value(0)?;
         Some(LastCommit { postmaster: postmaster.pid(), timeline, end })
     }
 
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_commit_or_unreadable_wal_proves_nothing() {
+    fn later_commit_or_incomplete_wal_fails_verification() {
         let record = |rmgr: &str| format!("rmgr: {rmgr} len (rec/tot): 34/ 34, tx: 9, lsn: 0/030000D0, prev 0/03000060, desc: X\n");
         let own = record("Transaction");
         assert!(has_only_own_commit(&(own.clone() + &record("Standby"))));

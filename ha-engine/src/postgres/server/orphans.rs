@@ -1,4 +1,4 @@
-//! Backends that outlive their postmaster.
+//! Kills backends that outlive their postmaster.
 //!
 //! After `kill -9` of the postmaster, a busy backend finishes its statement and can still commit. It also keeps the shared
 //! memory segment, so PostgreSQL refuses to start.
@@ -14,7 +14,7 @@ use crate::postgres::process::server_processes;
 use crate::postgres::{LocalPostgres, blocking};
 
 /// The interval between checks for processes that were killed.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl LocalPostgres {
     /// Kills the server processes of the data directory unless a postmaster owns it. Returns `true` once none is left.
@@ -33,18 +33,18 @@ impl LocalPostgres {
                 tracing::warn!("killing PostgreSQL processes that run without a postmaster: {pids:?}");
                 server_processes::kill_all(&found);
                 while found.iter().any(processes::is_alive) {
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
         };
-        deadline.bound("kill orphaned backends", sweep).await.unwrap_or_else(|late| {
-            tracing::error!("{late}");
+        deadline.bound("kill orphaned backends", sweep).await.unwrap_or_else(|timeout_error| {
+            tracing::error!("{timeout_error}");
             false
         })
     }
 }
 
-/// The server processes of `data_dir`, and whether a postmaster owns it. A single-user server has no clients and is left out.
+/// Returns the server processes of `data_dir`, and whether a postmaster owns it. Omits a single-user server, which has no clients.
 fn scan(data_dir: &Path) -> (Vec<Stat>, bool) {
     // Scan first: a server that starts meanwhile writes its pid file before it maps shared memory.
     let mut found = server_processes::of(data_dir);

@@ -11,13 +11,13 @@ use crate::types::backlog::ShutdownWork;
 use crate::types::server::SenderProgress;
 use crate::types::wal::is_segment;
 
-/// A checkpointer that only polls for the WAL senders also uses a tick of CPU time now and then.
-const TICKS_OF_WORK: u64 = 100;
+/// The CPU ticks that count as progress. A checkpointer that only polls for the WAL senders also uses a tick occasionally.
+const CPU_TICKS_STEP: u64 = 100;
 
-/// A command that only logs its retries needs long to write this much.
+/// The bytes of archiver output that count as progress. A command that only logs its retries takes a long time to write this much.
 const OUTPUT_STEP: u64 = 64 << 10;
 
-/// Keepalive messages alone never fill this much of a socket's send queue.
+/// The change in a socket's send queue that counts as progress, in bytes. Keepalive messages alone never queue this much.
 const QUEUE_STEP: u64 = 8192;
 
 impl LocalPostgres {
@@ -26,9 +26,9 @@ impl LocalPostgres {
         blocking(move || {
             let checkpointer = child(&postmaster, "checkpointer")?;
             let (state, ticks) = processes::state_and_ticks(checkpointer)?;
-            // A long fsync moves no counter.
+            // No counter advances during a long fsync, so a random value reports it as progress.
             let in_progress = if state == processes::State::InKernel { fastrand::u64(1..1024) } else { 0 };
-            Some(processes::bytes_moved(checkpointer).unwrap_or_default().wrapping_add(ticks / TICKS_OF_WORK + in_progress))
+            Some(processes::bytes_moved(checkpointer).unwrap_or_default().wrapping_add(ticks / CPU_TICKS_STEP + in_progress))
         })
         .await
     }
@@ -62,10 +62,10 @@ fn child(postmaster: &Process, kind: &str) -> Option<i32> {
     children.find(|pid| processes::title(*pid).is_some_and(|title| is_of_kind(&title, &[kind])))
 }
 
-/// The progress of a WAL sender, which had made the `known` progress before. Blocks.
+/// Returns the progress of a WAL sender, given the previously `known` progress. Performs blocking I/O.
 ///
-/// A logical sender that waits for a confirmation opens, reads and closes its last segment in a loop. Neither its I/O counters nor its
-/// open files alone therefore show progress.
+/// A logical sender that waits for a confirmation opens, reads and closes its last segment in a loop. Therefore neither its I/O counters
+/// nor its open files are enough to show progress.
 pub(super) fn of_wal_sender(pid: i32, known: &SenderProgress) -> SenderProgress {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let names: Vec<String> = descriptors.filter_map(|fd| Some(fs::read_link(fd.path()).ok()?.file_name()?.to_str()?.to_owned())).collect();
@@ -76,7 +76,7 @@ pub(super) fn of_wal_sender(pid: i32, known: &SenderProgress) -> SenderProgress 
     SenderProgress { segment, queued: queued / QUEUE_STEP }
 }
 
-/// The unacknowledged bytes of the sockets with these inodes, from a table such as `/proc/net/tcp`.
+/// Returns the unacknowledged bytes of the sockets with these inodes, from a table such as `/proc/net/tcp`.
 fn send_queue(table: &str, inodes: &[&str]) -> u64 {
     let queue_of = |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newer_segment_is_progress() {
+    fn sender_progress_advances_only_with_newer_segment() {
         let directory = tempfile::tempdir().unwrap();
         let open = |name: &str| fs::File::create(directory.path().join(name)).unwrap();
         let read = |known: &SenderProgress| of_wal_sender(std::process::id().cast_signed(), known);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_send_queue_shows_what_the_receiver_has_not_taken() {
+    fn send_queue_counts_unacknowledged_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut receiver, _) = listener.accept().unwrap();

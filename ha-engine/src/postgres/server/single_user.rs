@@ -22,7 +22,7 @@ impl LocalPostgres {
             return Err(OperationFailed("crash recovery is not possible after an interrupted pg_rewind".to_owned()));
         }
         self.archive_ready_wal(cancel).await;
-        // The next attempt needs the marks of the remaining segments.
+        // Keep the archive status files: the next attempt needs them for the remaining segments.
         if cancel.is_cancelled() {
             return Err(OperationFailed("crash recovery was cancelled".to_owned()));
         }
@@ -30,7 +30,7 @@ impl LocalPostgres {
         let (data_dir, paths) = (self.data_dir(), self.paths());
         let options = blocking(move || {
             clear_archive_status(&data_dir.join("pg_wal").join("archive_status"));
-            let options = started_with(&data_dir);
+            let options = single_user_options(&data_dir);
             files::remove_recovery_files(&paths).map(|()| options)
         })
         .await
@@ -42,11 +42,11 @@ impl LocalPostgres {
             program = program.arg("-c").arg(format!("{name}={value}"));
         }
         let data_dir = self.data_dir();
-        let squatter = blocking(move || {
+        let unrelated_pid = blocking(move || {
             lock_files::remove_stale(&data_dir, &[]);
             Process::squatter_of(&data_dir)
         });
-        if let Some(pid) = squatter.await {
+        if let Some(pid) = unrelated_pid.await {
             program = program.env("PG_GRANDPARENT_PID", pid.to_string());
         }
         let failed = |error: RunError| OperationFailed(format!("crash recovery: {}", chain(&error)));
@@ -61,8 +61,8 @@ impl LocalPostgres {
     }
 }
 
-/// The options that the server was last started with. Nothing must be archived: files that matter were archived before.
-fn started_with(data_dir: &Path) -> BTreeMap<String, String> {
+/// Returns the options of the server's last start, with a failing `archive_command`. The files that matter were archived earlier.
+fn single_user_options(data_dir: &Path) -> BTreeMap<String, String> {
     let mut options = match std::fs::read_to_string(data_dir.join("postmaster.opts")) {
         Ok(text) => parse_options(&text),
         Err(error) => {
@@ -75,7 +75,7 @@ fn started_with(data_dir: &Path) -> BTreeMap<String, String> {
     options
 }
 
-/// `program "-D" "/data" "--port=5432" …`
+/// Parses the `--name=value` options in `postmaster.opts`, which has the form `program "-D" "/data" "--port=5432" …`.
 fn parse_options(text: &str) -> BTreeMap<String, String> {
     text.trim_end()
         .split("\" \"")
@@ -104,7 +104,7 @@ mod tests {
     use super::parse_options;
 
     #[test]
-    fn the_options_of_the_last_start_are_read() {
+    fn postmaster_opts_file_is_parsed() {
         let text = "/usr/bin/postgres \"-D\" \"/data\" \"--config-file=/etc/pg.conf\" \"--port=5432\" \"--cluster_name=a=b\"\n";
         let options: Vec<_> = parse_options(text).into_iter().collect();
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());

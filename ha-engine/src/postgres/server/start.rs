@@ -20,13 +20,13 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
 use crate::types::server::{CallbackEvent, StartOutcome, StopMode, StopOutcome, StopRequest};
 
 /// How often the pid file of a starting server is read.
-const POLL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How often a server is probed while its pid file does not report it ready. Every probe adds a line to its log.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a postmaster that was launched during a stop request may take to exit.
-const UNWANTED: Duration = Duration::from_secs(5);
+const CANCELLED_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The callback to run when the server is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,14 +35,14 @@ pub(crate) enum Callback {
     OnStart,
     /// `on_restart`
     OnRestart,
-    /// The callback that is already pending.
+    /// Keeps the callback that is already pending.
     AsDecided,
 }
 
 /// The options of a start.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Start {
-    /// The role; found out from the data directory if absent.
+    /// The role to start in. If absent, the data directory determines it.
     pub(crate) role: Option<Role>,
     /// Overrides `pg_ctl_timeout`.
     pub(crate) timeout: Option<Duration>,
@@ -50,33 +50,33 @@ pub(crate) struct Start {
     pub(crate) callback: Callback,
 }
 
-/// Detects whether a concurrent stop or a cancellation has overtaken a start.
+/// The number of stop requests when a start began. A higher count later means that a concurrent stop has cancelled the start.
 #[derive(Clone, Copy, Debug)]
-struct Begun {
+struct StopCount {
     stops: u64,
 }
 
-/// The result of waiting for a start.
-enum Looked {
-    /// It accepts connections.
+/// The result of probing a starting server.
+enum StartStatus {
+    /// The server accepts connections.
     Running,
-    /// It ended.
+    /// The postmaster has exited.
     Failed,
-    /// Neither yet.
+    /// The postmaster is alive, but accepts no connections yet.
     Starting,
 }
 
-/// Marks a start as under way until it is dropped, also when the start is.
-struct UnderWay<'a>(&'a LocalPostgres);
+/// Marks a start as in progress until the guard is dropped, which also happens if the start's future is dropped.
+struct StartGuard<'a>(&'a LocalPostgres);
 
-impl<'a> UnderWay<'a> {
+impl<'a> StartGuard<'a> {
     fn begin(server: &'a LocalPostgres) -> Self {
         server.cached().start_under_way = true;
         Self(server)
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for StartGuard<'_> {
     fn drop(&mut self) {
         self.0.cached().start_under_way = false;
     }
@@ -84,18 +84,18 @@ impl Drop for UnderWay<'_> {
 
 impl LocalPostgres {
     pub(crate) async fn start_server(&self, start: Start, cancel: &Cancel) -> StartOutcome {
-        let begun = Begun { stops: self.cached().stops };
-        self.start_begun(start, begun, cancel).await
+        let stop_count = StopCount { stops: self.cached().stops };
+        self.start_unless_stopped(start, stop_count, cancel).await
     }
 
-    /// Whether there has been neither a stop request since `begun` nor a cancellation.
-    fn is_still_wanted(&self, begun: Begun, cancel: &Cancel) -> bool {
-        !cancel.is_cancelled() && self.cached().stops == begun.stops
+    /// Whether there has been neither a stop request since `stop_count` was read nor a cancellation.
+    fn is_still_wanted(&self, stop_count: StopCount, cancel: &Cancel) -> bool {
+        !cancel.is_cancelled() && self.cached().stops == stop_count.stops
     }
 
-    /// A start as of `begun`: a stop that was asked for since then wins.
-    async fn start_begun(&self, start: Start, begun: Begun, cancel: &Cancel) -> StartOutcome {
-        let _under_way = UnderWay::begin(self);
+    /// Starts the server, unless a stop has been requested since `stop_count` was read.
+    async fn start_unless_stopped(&self, start: Start, stop_count: StopCount, cancel: &Cancel) -> StartOutcome {
+        let _start_guard = StartGuard::begin(self);
         // After kill -9, a stale connection may hang or report outdated state.
         self.close_connections().await;
         let state = if self.cached().stage.is_custom() { ServerState::StartingAfterCustomBootstrap } else { ServerState::Starting };
@@ -115,7 +115,7 @@ impl LocalPostgres {
             None => self.role_from_data_directory().await,
         };
         let role = if role == Role::Primary && self.is_fresh_copy().await { Role::Replica } else { role };
-        if !self.is_still_wanted(begun, cancel) {
+        if !self.is_still_wanted(stop_count, cancel) {
             tracing::info!("PostgreSQL start cancelled.");
             self.enter(ServerState::Stopped);
             return StartOutcome::Failed;
@@ -134,7 +134,7 @@ impl LocalPostgres {
                 return StartOutcome::Failed;
             }
         };
-        if !self.is_still_wanted(begun, cancel) {
+        if !self.is_still_wanted(stop_count, cancel) {
             tracing::info!("PostgreSQL start cancelled.");
             self.enter(ServerState::Stopped);
             return StartOutcome::Failed;
@@ -150,10 +150,10 @@ impl LocalPostgres {
         };
         self.cached().postmaster = Some(process.clone());
         self.cached().unread = false;
-        if !self.is_still_wanted(begun, cancel) {
-            // The stop came while the postmaster was being launched and could not see it.
+        if !self.is_still_wanted(stop_count, cancel) {
+            // The stop request arrived during the launch, so it could not find this postmaster.
             tracing::info!("PostgreSQL start cancelled.");
-            self.end_unwanted(&process).await;
+            self.stop_cancelled_postmaster(&process).await;
             return StartOutcome::Failed;
         }
         let timeout = start.timeout.unwrap_or_else(|| self.settings().postgresql.pg_ctl_timeout);
@@ -161,9 +161,9 @@ impl LocalPostgres {
     }
 
     /// Stops a postmaster that was launched during a stop request.
-    async fn end_unwanted(&self, process: &Process) {
+    async fn stop_cancelled_postmaster(&self, process: &Process) {
         process.signal_stop(StopMode::Immediate);
-        if tokio::time::timeout(UNWANTED, process.ended()).await.is_err() {
+        if tokio::time::timeout(CANCELLED_START_TIMEOUT, process.ended()).await.is_err() {
             tracing::error!("a postmaster that was launched during a stop request is still running");
             return;
         }
@@ -181,14 +181,14 @@ impl LocalPostgres {
         blocking(move || lock_files::remove_stale(&data_dir, &lock_files::sockets(&data_dir, &directories, port))).await;
     }
 
-    /// Everything before the launch: values, directories, files.
+    /// Prepares the parameters, directories and configuration files for the launch.
     async fn prepare_start(&self, role: Role, cancel: &Cancel) -> Result<Launch, String> {
         let Some(major) = self.major().await else {
             return Err("cannot start PostgreSQL: the version of the data directory is unknown".to_owned());
         };
         if self.is_half_rewound().await {
-            let what = "pg_rewind was interrupted; rewind the data directory again or replace it (`quoratectl reinit`)";
-            return Err(format!("cannot start PostgreSQL: {what}"));
+            let reason = "pg_rewind was interrupted; rewind the data directory again or replace it (`quoratectl reinit`)";
+            return Err(format!("cannot start PostgreSQL: {reason}"));
         }
         if matches!(role, Role::Replica | Role::StandbyLeader) {
             self.ensure_recovery_signal().await?;
@@ -224,40 +224,40 @@ impl LocalPostgres {
         })
     }
 
-    /// Crash recovery in single-user mode and a rewind take the signal file away. Without one the server would come up as a primary.
+    /// Creates a missing signal file. Single-user crash recovery and a rewind remove it, and the server would then start as a primary.
     async fn ensure_recovery_signal(&self) -> Result<(), String> {
         let (path, paths, modes) = (self.data_dir(), self.paths(), self.modes);
-        let there = blocking(move || if data_dir::has_recovery_file(&path) { Ok(()) } else { files::write_signal(&paths, modes, true) });
-        there.await.map_err(|error| format!("cannot start PostgreSQL as a standby: {error}"))
+        let ensured = blocking(move || if data_dir::has_recovery_file(&path) { Ok(()) } else { files::write_signal(&paths, modes, true) });
+        ensured.await.map_err(|error| format!("cannot start PostgreSQL as a standby: {error}"))
     }
 
     async fn wait_for_start(&self, process: &Process, timeout: Duration, cancel: &Cancel) -> StartOutcome {
-        let until = Deadline::after(timeout);
+        let deadline = Deadline::after(timeout);
         let mut probed = Instant::now();
         let data_dir = self.data_dir();
         let mut ended = std::pin::pin!(process.ended());
         let mut port_open = false;
         loop {
-            let open = status_of(data_dir.clone(), process.pid()).await;
-            port_open |= open.is_some();
+            let status = pid_file_status(data_dir.clone(), process.pid()).await;
+            port_open |= status.is_some();
             // `standby` means that the server accepts no connections until it is promoted.
-            let ready = open.as_deref() == Some("ready");
+            let ready = status.as_deref() == Some("ready");
             if ready || probed.elapsed() >= PROBE_INTERVAL {
                 probed = Instant::now();
-                match self.look_at_start(process).await {
-                    Looked::Running => return StartOutcome::Running,
-                    Looked::Failed => return StartOutcome::Failed,
-                    Looked::Starting => {}
+                match self.probe_start(process).await {
+                    StartStatus::Running => return StartOutcome::Running,
+                    StartStatus::Failed => return StartOutcome::Failed,
+                    StartStatus::Starting => {}
                 }
             }
-            if until.has_passed() {
+            if deadline.has_passed() {
                 if !port_open {
                     tracing::warn!("Timed out waiting for PostgreSQL to start");
                 }
                 return StartOutcome::StillStarting;
             }
-            // The server says that it is ready a moment before it is.
-            let pause = if ready { POLL * 2 } else { POLL };
+            // The pid file reports `ready` a moment before the server accepts connections.
+            let delay = if ready { POLL_INTERVAL * 2 } else { POLL_INTERVAL };
             tokio::select! {
                 () = &mut ended => {
                     tracing::error!("postmaster is not running");
@@ -272,28 +272,28 @@ impl LocalPostgres {
                     return StartOutcome::Failed;
                 }
                 () = cancel.cancelled() => return StartOutcome::StillStarting,
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
-    async fn look_at_start(&self, process: &Process) -> Looked {
+    async fn probe_start(&self, process: &Process) -> StartStatus {
         match probe(&self.target(), Deadline::after(Duration::from_secs(3))).await {
             Readiness::Accepting => {
                 self.became_ready().await;
-                Looked::Running
+                StartStatus::Running
             }
-            Readiness::Rejecting => Looked::Starting,
-            Readiness::Silent if process.is_alive() => Looked::Starting,
+            Readiness::Rejecting => StartStatus::Starting,
+            Readiness::Silent if process.is_alive() => StartStatus::Starting,
             Readiness::Silent => {
                 self.leave_starting(ServerState::StartFailed);
                 self.save_backups().await;
-                Looked::Failed
+                StartStatus::Failed
             }
         }
     }
 
-    /// In the starting state: checks whether the start has finished.
+    /// Checks whether a server in the starting state has finished starting.
     pub(crate) async fn check_startup(&self, process: Option<&Process>, deadline: Deadline) {
         if self.cached().start_under_way {
             return;
@@ -327,14 +327,14 @@ impl LocalPostgres {
 
     /// Removes a leftover `recovery.signal` before a primary restarts as a primary. A backup tool's file can outlive a promotion under
     /// another agent, and would start recovery again.
-    async fn forget_former_recovery(&self) {
+    async fn remove_leftover_recovery_signal(&self) {
         let paths = self.paths();
         if let Err(error) = blocking(move || files::remove_recovery_signal(&paths)).await {
             tracing::warn!("could not remove a leftover recovery.signal: {error}");
         }
     }
 
-    /// The role that the data directory shows.
+    /// Returns the role that the contents of the data directory indicate.
     pub(crate) async fn role_from_data_directory(&self) -> Role {
         let path = self.data_dir();
         let (empty, recovery) = blocking(move || (data_dir::is_empty(&path).unwrap_or(true), data_dir::has_recovery_file(&path))).await;
@@ -347,7 +347,7 @@ impl LocalPostgres {
         }
     }
 
-    /// The second half of a requested restart.
+    /// Returns the options for the start phase of a requested restart.
     pub(crate) fn start_in_same_role(&self, timeout: Duration) -> Start {
         // For a stopped server, the data directory determines the role, not the state before the stop.
         let role = Some(self.role()).filter(|role| !matches!(role, Role::Demoted | Role::Uninitialized));
@@ -365,7 +365,7 @@ impl LocalPostgres {
             Callback::OnRestart => self.cached().pending = Pending::Event(CallbackEvent::Restart),
             Callback::AsDecided => {}
         }
-        let begun = Begun { stops: self.cached().stops };
+        let stop_count = StopCount { stops: self.cached().stops };
         let stop = StopRequest { part_of_restart: true, ..stop };
         let outcome = match self.stop_server(stop, None).await {
             StopOutcome::Stopped(_) if cancel.is_cancelled() => StartOutcome::Failed,
@@ -376,9 +376,9 @@ impl LocalPostgres {
             }
             StopOutcome::Stopped(ended_as_primary) => {
                 if ended_as_primary.is_some() && start.role == Some(Role::Primary) {
-                    self.forget_former_recovery().await;
+                    self.remove_leftover_recovery_signal().await;
                 }
-                self.start_begun(Start { callback: Callback::AsDecided, ..start }, begun, cancel).await
+                self.start_unless_stopped(Start { callback: Callback::AsDecided, ..start }, stop_count, cancel).await
             }
             StopOutcome::Failed => StartOutcome::Failed,
         };
@@ -391,7 +391,7 @@ impl LocalPostgres {
     }
 }
 
-/// What the postmaster `pid` says about itself in its pid file, once its port is open.
-async fn status_of(data_dir: PathBuf, pid: i32) -> Option<String> {
+/// Returns the status that the postmaster `pid` writes to its pid file once its port is open.
+async fn pid_file_status(data_dir: PathBuf, pid: i32) -> Option<String> {
     blocking(move || PidFile::read(&data_dir).filter(|file| file.pid == pid)?.status).await
 }

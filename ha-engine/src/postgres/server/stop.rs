@@ -6,7 +6,7 @@
 //!                                                               BackendsGone      ShutDown        (events, at most once each)
 //! ```
 //!
-//! No lock is held meanwhile: a second stop sends its signal immediately, whatever the first is waiting for.
+//! A stop holds no lock, so a second stop sends its signal immediately, even while the first is still waiting.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use crate::postgres::timeline::waldump;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::server::{CallbackEvent, ControlData, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
-/// How long a server that may be hung has to obey an immediate shutdown before it is killed.
-const GRACE: Duration = Duration::from_secs(1);
+/// How long a server that may be hung has to complete an immediate shutdown before it is killed.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Whether a stop flushes the last commits before the shutdown checkpoint. See [`last_commit`](super::last_commit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +36,9 @@ pub(crate) enum Commits {
 }
 
 /// How the wait for a stopping postmaster ended.
-enum Waited {
-    Gone,
-    Late,
+enum WaitOutcome {
+    Exited,
+    TimedOut,
 }
 
 /// The events already reported for a stop.
@@ -46,21 +46,21 @@ struct Progress<'a> {
     events: Option<&'a mpsc::Sender<StopEvent>>,
     backends_gone: bool,
     /// The control file needs no further check: it shows `shut down`, or never will.
-    judged: bool,
+    control_file_checked: bool,
     position: Option<ShutdownPosition>,
 }
 
 impl Progress<'_> {
-    async fn tell(&mut self, event: StopEvent) {
+    async fn send_event(&mut self, event: StopEvent) {
         if let Some(events) = self.events {
             // The receiver may be gone.
             let _ = events.send(event).await;
         }
     }
 
-    async fn tell_backends_gone(&mut self) {
+    async fn report_backends_gone(&mut self) {
         if !std::mem::replace(&mut self.backends_gone, true) {
-            self.tell(StopEvent::BackendsGone).await;
+            self.send_event(StopEvent::BackendsGone).await;
         }
     }
 }
@@ -80,13 +80,13 @@ impl LocalPostgres {
         self.cached().stops += u64::from(!request.part_of_restart);
         // A switchover releases the lock, and changes the role, before the postmaster exits.
         let role = self.role();
-        let mut progress = Progress { events: events.as_ref(), backends_gone: false, judged: false, position: None };
+        let mut progress = Progress { events: events.as_ref(), backends_gone: false, control_file_checked: false, position: None };
         let Some(process) = self.postmaster().await else {
-            if !self.no_backend_survives().await {
+            if !self.ensure_no_orphaned_backends().await {
                 self.enter(ServerState::StopFailed);
                 return StopOutcome::Failed;
             }
-            progress.tell_backends_gone().await;
+            progress.report_backends_gone().await;
             if !request.part_of_restart {
                 self.enter(ServerState::Stopped);
             }
@@ -109,9 +109,9 @@ impl LocalPostgres {
         }
         if commits == Commits::Flush {
             // A session that does not end must not postpone the stop's own timeout for long.
-            let _ = tokio::time::timeout(request.timeout.map_or(Duration::MAX, |_| GRACE), self.flush_commits(&process)).await;
+            let _ = tokio::time::timeout(request.timeout.map_or(Duration::MAX, |_| GRACE_PERIOD), self.flush_commits(&process)).await;
         }
-        let stopped = self.end_postmaster(&process, &request, &mut progress).await;
+        let stopped = self.stop_postmaster(&process, &request, &mut progress).await;
         if stopped {
             self.close_connections().await;
             self.forget_ended_postmaster(&process);
@@ -136,7 +136,7 @@ impl LocalPostgres {
             return false;
         }
         self.enter(ServerState::Stopping);
-        let survivor = tokio::time::timeout(GRACE, process.ended()).await.is_err().then(|| process.pid());
+        let survivor = tokio::time::timeout(GRACE_PERIOD, process.ended()).await.is_err().then(|| process.pid());
         if survivor.is_some() {
             tracing::warn!("Sending SIGKILL to Postmaster and its children");
         }
@@ -157,12 +157,12 @@ impl LocalPostgres {
         killed
     }
 
-    /// Kills backends that a dead postmaster has left. A new postmaster proves that there are none: it would not have started.
-    async fn no_backend_survives(&self) -> bool {
+    /// Kills the backends of a dead postmaster, and returns whether none is left. A new postmaster can start only if there are none.
+    async fn ensure_no_orphaned_backends(&self) -> bool {
         self.kill_orphaned_backends(Deadline::after(PROGRAM)).await || self.postmaster().await.is_some()
     }
 
-    /// Clears what was cached about `process`, unless a newer postmaster runs.
+    /// Clears the cached state of `process`, unless a newer postmaster is running.
     fn forget_ended_postmaster(&self, process: &Process) {
         let mut cached = self.cached();
         // An observation may have seen the exit first.
@@ -181,14 +181,14 @@ impl LocalPostgres {
         }
     }
 
-    /// Signals and waits; false if the postmaster could not be signalled or a backend survives.
-    async fn end_postmaster(&self, process: &Process, request: &StopRequest, progress: &mut Progress<'_>) -> bool {
+    /// Signals the postmaster and waits for its exit. Returns `false` if it could not be signalled or a backend survives.
+    async fn stop_postmaster(&self, process: &Process, request: &StopRequest, progress: &mut Progress<'_>) -> bool {
         match process.signal_stop(request.mode) {
             Signalled::Yes | Signalled::Gone => {}
             Signalled::No => return false,
         }
         let limit = request.timeout.filter(|timeout| !timeout.is_zero());
-        if let Waited::Late = self.wait_for_end(process, request.mode, limit, progress).await {
+        if let WaitOutcome::TimedOut = self.wait_for_exit(process, request.mode, limit, progress).await {
             tracing::warn!("Timeout during postmaster stop, aborting Postgres.");
             let aborted = request.mode == StopMode::Fast && {
                 process.signal_stop(StopMode::Immediate);
@@ -199,18 +199,18 @@ impl LocalPostgres {
                 process.kill().await;
             }
         }
-        if !self.no_backend_survives().await {
+        if !self.ensure_no_orphaned_backends().await {
             return false;
         }
-        if request.mode == StopMode::Fast && !progress.judged {
+        if request.mode == StopMode::Fast && !progress.control_file_checked {
             progress.position = self.shutdown_position_if_clean().await;
         }
-        progress.tell_backends_gone().await;
+        progress.report_backends_gone().await;
         true
     }
 
     /// Waits at most `limit` for the postmaster to exit, and reports progress.
-    async fn wait_for_end(&self, process: &Process, mode: StopMode, limit: Option<Duration>, progress: &mut Progress<'_>) -> Waited {
+    async fn wait_for_exit(&self, process: &Process, mode: StopMode, limit: Option<Duration>, progress: &mut Progress<'_>) -> WaitOutcome {
         let deadline = limit.map(Deadline::after);
         let data_dir = self.data_dir();
         let mut ended = std::pin::pin!(process.ended());
@@ -219,61 +219,61 @@ impl LocalPostgres {
         loop {
             tokio::select! {
                 biased;
-                () = &mut ended => return Waited::Gone,
+                () = &mut ended => return WaitOutcome::Exited,
                 () = tokio::time::sleep(polling::pause_after(begin.elapsed())) => {}
             }
             if !progress.backends_gone {
                 let (process, data_dir) = (process.clone(), data_dir.clone());
                 let seen = blocking(move || {
-                    // Until the postmaster has taken notice of the signal it may still fork new backends.
-                    let noticed = PidFile::read(&data_dir).and_then(|file| file.status).is_some_and(|status| status == "stopping");
+                    // Until the postmaster has handled the signal, it may still fork new backends.
+                    let is_stopping = PidFile::read(&data_dir).and_then(|file| file.status).is_some_and(|status| status == "stopping");
                     // The backends of a dead postmaster are no longer its children.
-                    noticed.then(|| process.client_backends()).filter(|_| process.is_alive())
+                    is_stopping.then(|| process.client_backends()).filter(|_| process.is_alive())
                 });
                 match seen.await {
-                    Some(backends) if backends.is_empty() => progress.tell_backends_gone().await,
+                    Some(backends) if backends.is_empty() => progress.report_backends_gone().await,
                     Some(backends) => clients = backends,
                     None => {}
                 }
             }
-            if mode == StopMode::Fast && !progress.judged {
-                self.judge_control_file(progress).await;
+            if mode == StopMode::Fast && !progress.control_file_checked {
+                self.check_shutdown_checkpoint(progress).await;
             }
             if deadline.is_some_and(Deadline::has_passed) {
                 if !progress.backends_gone && !clients.is_empty() {
                     let limit = limit.unwrap_or_default().as_secs();
                     tracing::warn!("Backends still alive after {limit}: {}", clients.join(", "));
                 }
-                return Waited::Late;
+                return WaitOutcome::TimedOut;
             }
         }
     }
 
     /// Checks whether the shutdown checkpoint is written. The postmaster may keep shipping WAL long afterwards.
-    async fn judge_control_file(&self, progress: &mut Progress<'_>) {
+    async fn check_shutdown_checkpoint(&self, progress: &mut Progress<'_>) {
         let data_dir = self.data_dir();
         match blocking(move || ClusterState::peek(&data_dir)).await {
             Some(ClusterState::ShutDown) | None => {
                 let Ok(data) = self.read_control_data(Deadline::after(PROGRAM)).await else { return };
                 match ClusterState::from_words(&data.cluster_state) {
                     ClusterState::ShutDown => {
-                        progress.judged = true;
+                        progress.control_file_checked = true;
                         // The shutdown checkpoint follows the exit of the last backend, even if no poll has seen that exit.
-                        progress.tell_backends_gone().await;
+                        progress.report_backends_gone().await;
                         let position = self.shutdown_position(&data).await;
                         progress.position = Some(position);
-                        progress.tell(StopEvent::ShutDown(position)).await;
+                        progress.send_event(StopEvent::ShutDown(position)).await;
                     }
-                    ClusterState::ShutDownInRecovery => progress.judged = true,
+                    ClusterState::ShutDownInRecovery => progress.control_file_checked = true,
                     _ => {}
                 }
             }
-            Some(ClusterState::ShutDownInRecovery) => progress.judged = true,
+            Some(ClusterState::ShutDownInRecovery) => progress.control_file_checked = true,
             Some(_) => {}
         }
     }
 
-    /// Where a primary ended, if it stopped cleanly.
+    /// Returns the final WAL position of a primary, if it shut down cleanly.
     pub(crate) async fn shutdown_position_if_clean(&self) -> Option<ShutdownPosition> {
         let data = self.read_control_data(Deadline::after(PROGRAM)).await.ok()?;
         if ClusterState::from_words(&data.cluster_state) != ClusterState::ShutDown {
@@ -282,7 +282,7 @@ impl LocalPostgres {
         Some(self.shutdown_position(&data).await)
     }
 
-    /// Where a cleanly stopped primary ended, with the help of `pg_waldump`.
+    /// Determines the final WAL position of a cleanly stopped primary with `pg_waldump`.
     async fn shutdown_position(&self, data: &ControlData) -> ShutdownPosition {
         let checkpoint = data.checkpoint;
         let Some(timeline) = data.checkpoint_timeline else {
@@ -304,14 +304,14 @@ impl LocalPostgres {
         stderr.trim().is_empty().then(|| waldump::parse_record(&stdout))?
     }
 
-    /// What `pg_waldump` prints for `count` records from `lsn` on.
+    /// Runs `pg_waldump` for `count` records starting at `lsn`, and returns its stdout and stderr.
     pub(crate) async fn dump_wal(&self, timeline: dcs_core::model::Timeline, lsn: Lsn, count: u8) -> Option<(String, String)> {
         let program = Program::new(self.program("pg_waldump"))
             .args(["-t", &timeline.to_string(), "-s", &lsn.to_string(), "-n", &count.to_string()])
             .env("PGDATA", self.data_dir())
             .in_english();
         let mut done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
-        // It takes the segment size from any file in `pg_wal`, also from one that is still empty, unless it is given names.
+        // Unless it is given file names, `pg_waldump` reads the segment size from any file in `pg_wal`, even one that is still empty.
         if done.as_ref().is_ok_and(|done| done.stderr.contains("WAL segment size"))
             && let Ok(segments) = self.segments().await
         {

@@ -1,5 +1,5 @@
 //! Reads the backlog of the WAL senders and the archiver, and finds the senders for which a fast shutdown waits. A stopping server accepts
-//! no queries, so they are listed before the signal.
+//! no queries, so the agent lists the senders before it signals the shutdown.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::postgres::{LocalPostgres, blocking};
 use crate::types::backlog::Backlog;
 use crate::types::server::{SenderProgress, WalSender};
 
-/// How long the list may delay the shutdown.
-const QUERY: Duration = Duration::from_secs(3);
+/// How long listing the senders may delay the shutdown.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The end of the WAL that a sender can send.
-const END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
+const WAL_END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
     ELSE pg_catalog.pg_current_wal_flush_lsn() END";
 
 const ARCHIVER: &str = "CASE WHEN pg_catalog.current_setting('archive_mode') \
@@ -25,10 +25,11 @@ const ARCHIVER: &str = "CASE WHEN pg_catalog.current_setting('archive_mode') \
     THEN (SELECT pg_catalog.count(*) FROM pg_catalog.pg_ls_dir('pg_wal/archive_status') AS file WHERE file LIKE '%.ready') ELSE 0 END, \
     last_failed_time > COALESCE(last_archived_time, '-infinity') FROM pg_catalog.pg_stat_archiver";
 
-/// Like a shutdown, this takes the written position of a receiver that reports no flushed one. Older versions have no `failover`.
-fn senders() -> String {
+/// Returns the query that lists the WAL senders. Like a shutdown, it uses a receiver's write position if there is no flush position.
+/// It reads `failover` through JSON, because older versions lack that column.
+fn senders_sql() -> String {
     format!(
-        "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, s.slot_type = 'logical', w.sent_lsn < {END}, \
+        "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, s.slot_type = 'logical', w.sent_lsn < {WAL_END}, \
          s.temporary, pg_catalog.to_json(s) ->> 'failover' = 'true', w.sent_lsn, COALESCE(w.flush_lsn, w.write_lsn, s.confirmed_flush_lsn), \
          w.reply_time, (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout') \
          FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
@@ -37,20 +38,20 @@ fn senders() -> String {
 }
 
 impl LocalPostgres {
-    /// Call it just before a shutdown signal. After a failure, an earlier list for the same postmaster stays.
+    /// Caches the list of WAL senders. Call it just before a shutdown signal. On failure, an earlier list for the same postmaster is kept.
     pub(crate) async fn list_wal_senders(&self, postmaster: &Process) {
         let process = postmaster.clone();
         if blocking(move || process.wal_senders()).await.is_empty() {
             return;
         }
-        match self.heartbeat.query(&self.target(), &senders(), Deadline::after(QUERY)).await {
+        match self.heartbeat.query(&self.target(), &senders_sql(), Deadline::after(QUERY_TIMEOUT)).await {
             Ok((rows, _)) => self.cached().wal_senders = Some((postmaster.pid(), rows.iter().filter_map(read_sender).collect())),
             Err(error) => tracing::warn!("could not list the WAL senders, so the shutdown waits for all of them: {error}"),
         }
     }
 
     pub(crate) async fn read_backlog(&self, deadline: Deadline) -> Option<Backlog> {
-        let sql = format!("SELECT {END}, {ARCHIVER}; {} WHERE w.state IN ('catchup', 'streaming')", senders());
+        let sql = format!("SELECT {WAL_END}, {ARCHIVER}; {} WHERE w.state IN ('catchup', 'streaming')", senders_sql());
         let result = self.heartbeat.query(&self.target(), &sql, deadline).await;
         let (rows, _) = result.inspect_err(|error| tracing::warn!("could not read the backlog of the WAL senders: {error}")).ok()?;
         let (server, senders) = rows.split_first()?;
@@ -62,7 +63,7 @@ impl LocalPostgres {
         })
     }
 
-    /// The result of [`LocalPostgres::list_wal_senders`].
+    /// Returns the senders that [`LocalPostgres::list_wal_senders`] cached for `postmaster`.
     pub(super) fn listed_wal_senders(&self, postmaster: &Process) -> Vec<WalSender> {
         let listed = self.cached().wal_senders.clone();
         listed.filter(|(pid, _)| *pid == postmaster.pid()).map(|(_, senders)| senders).unwrap_or_default()
@@ -77,7 +78,7 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         let awaited = blocking(move || {
             let is_stopping = PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"));
-            // The senders are asked to finish only after the last session. A child that only rejects a connection sets no title.
+            // The postmaster stops the senders only after the last session ends. A child that only rejects a connection sets no title.
             if !is_stopping || postmaster.client_backends().iter().any(|title| title.starts_with("postgres: ")) {
                 return Vec::new();
             }
@@ -86,7 +87,7 @@ impl LocalPostgres {
             for sender in &mut senders {
                 sender.progress = progress::of_wal_sender(sender.pid, &sender.progress);
             }
-            awaited(senders, ClusterState::peek(&data_dir))
+            blocking_senders(senders, ClusterState::peek(&data_dir))
         });
         let awaited = awaited.await;
         for known in self.cached().wal_senders.iter_mut().flat_map(|(_, senders)| senders) {
@@ -116,8 +117,9 @@ fn read_sender(row: &Row) -> Option<WalSender> {
     })
 }
 
-/// Logical senders must exit before the shutdown checkpoint, and physical ones stay to send it.
-fn awaited(mut senders: Vec<WalSender>, state: Option<ClusterState>) -> Vec<WalSender> {
+/// Returns the senders that the shutdown waits for in `state`. Logical senders must exit before the shutdown checkpoint, and physical
+/// ones stay to send it.
+fn blocking_senders(mut senders: Vec<WalSender>, state: Option<ClusterState>) -> Vec<WalSender> {
     match state {
         Some(ClusterState::ShutDown | ClusterState::ShutDownInRecovery) => {}
         Some(ClusterState::ShuttingDown) => senders.clear(),
@@ -132,8 +134,9 @@ fn awaited(mut senders: Vec<WalSender>, state: Option<ClusterState>) -> Vec<WalS
 mod tests {
     use super::*;
 
+    /// A sender that is only waiting for the shutdown checkpoint does not block the shutdown.
     #[test]
-    fn a_sender_that_waits_for_the_checkpoint_blocks_nothing() {
+    fn blocking_senders_depend_on_shutdown_phase() {
         let healthy = WalSender { pid: 1, ..WalSender::default() };
         let stalled = WalSender { pid: 2, has_backlog: true, ..WalSender::default() };
         let logical = WalSender { pid: 3, is_logical: true, ..WalSender::default() };
@@ -145,7 +148,7 @@ mod tests {
             (&all[..2], ClusterState::ShuttingDown, &[]),
             (&all[..2], ClusterState::ShutDown, &all[..2]),
         ] {
-            assert_eq!(awaited(senders.to_vec(), Some(state)), expected, "{state:?}");
+            assert_eq!(blocking_senders(senders.to_vec(), Some(state)), expected, "{state:?}");
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
 use crate::settings::{EffectiveSettings, SyncMode};
 
 impl LocalPostgres {
-    /// Puts the server parameters together from the settings in effect.
+    /// Assembles the server parameters from the current settings.
     pub(crate) fn assemble_parameters(&self) {
         let settings = self.settings();
         let major = self.cached().major;
@@ -34,7 +34,7 @@ impl LocalPostgres {
         (cached.parameters, cached.recovery_conf) = (assembled.parameters, assembled.recovery_conf);
     }
 
-    /// Who controls `synchronous_standby_names`.
+    /// Returns how `synchronous_standby_names` is determined: by the configuration or by the agent.
     pub(crate) fn sync_names(&self, settings: &EffectiveSettings) -> SyncNames {
         if let Some(text) = &self.cached().synchronous_names {
             return SyncNames::Decided(text.clone());
@@ -50,7 +50,7 @@ impl LocalPostgres {
         SyncNames::Undecided { wait_for_all: primary && settings.global.synchronous_mode_strict }
     }
 
-    /// Works out where the agent's connections go, and publishes how others reach the server.
+    /// Determines the addresses for the agent's own connections, and publishes the URLs at which others reach the server.
     pub(crate) fn resolve_addresses(&self) {
         let settings = self.settings();
         let found = {
@@ -70,7 +70,7 @@ impl LocalPostgres {
         });
     }
 
-    /// The version that parameters are checked against.
+    /// Returns the version that parameters are validated against.
     pub(crate) async fn known_version(&self) -> Option<u32> {
         let running = self.cached().running_version;
         let major = self.major().await;
@@ -78,7 +78,7 @@ impl LocalPostgres {
         parameters::effective_version(running, binary, major)
     }
 
-    /// The version and parameter names of the `postgres` binary, cached until the file changes.
+    /// Returns the version and parameter names of the `postgres` binary, cached until the file changes.
     async fn binary(&self) -> Arc<Binary> {
         let program = self.program("postgres");
         let path = program.clone();
@@ -87,7 +87,7 @@ impl LocalPostgres {
         if let Some(known) = known.filter(|known| known.file.is_some() && known.file == file) {
             return known;
         }
-        let ask = async |argument: &str| {
+        let run_postgres = async |argument: &str| {
             let program = Program::new(&program).arg(argument);
             match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await {
                 Ok(done) if done.success() => Some(done.stdout),
@@ -101,24 +101,25 @@ impl LocalPostgres {
                 }
             }
         };
-        let version = ask("--version").await.and_then(|text| parameters::parse_version_output(&text));
-        let described = ask("--describe-config").await.map(|text| parameters::parse_describe_config(&text));
-        // Without a file the next call asks again.
+        let version = run_postgres("--version").await.and_then(|text| parameters::parse_version_output(&text));
+        let described = run_postgres("--describe-config").await.map(|text| parameters::parse_describe_config(&text));
+        // If `--describe-config` failed, omit the file identity, so that the next call runs the binary again.
         let file = file.filter(|_| described.is_some());
         let binary = Arc::new(Binary { file, version, described: described.unwrap_or_default(), asked: Mutex::default() });
         self.cached().binary = Some(Arc::clone(&binary));
         binary
     }
 
-    /// The lower-case names of those `parameters` that the table lacks for `version` and the installed binary accepts.
-    /// `--describe-config` omits some, so the binary is asked about each of the others.
+    /// Returns the lower-case names of the `parameters` that the built-in table lacks for `version` but the installed binary accepts.
+    /// `--describe-config` omits some parameters, so each name that it does not list is tested with `postgres -C`.
     pub(crate) async fn uncatalogued(&self, version: u32, parameters: &Parameters) -> BTreeSet<String> {
         let (binary, mut accepted) = (self.binary().await, BTreeSet::new());
         let is_unknown = |name: &str| !name.contains('.') && gucs::server(version, name).is_none() && parameters::is_identifier(name);
         let unknown: Vec<_> = parameters.iter().filter(|(name, _)| is_unknown(name)).collect();
         for (name, value) in unknown {
             let name = name.to_ascii_lowercase();
-            let remembered = locked(&binary.asked).get(&name).filter(|(asked, _)| asked == value).map(|(_, accepts)| *accepts);
+            let remembered =
+                locked(&binary.asked).get(&name).filter(|(tested_value, _)| tested_value == value).map(|(_, accepts)| *accepts);
             let mut accepts = binary.described.contains(&name).then_some(true).or(remembered);
             if accepts.is_none() {
                 let program = Program::new(self.program("postgres")).args(["-C", &name, "-D/", "--config-file=/dev/null"]);
@@ -131,7 +132,7 @@ impl LocalPostgres {
         accepted
     }
 
-    /// Writes `postgresql.conf` with these parameters, or those in effect.
+    /// Writes `postgresql.conf` with `parameters`, or with the current ones if that is `None`.
     pub(crate) async fn write_postgresql_conf(&self, parameters: Option<&Parameters>) -> io::Result<()> {
         let version = self.known_version().await.ok_or_else(|| io::Error::other("the version of PostgreSQL is unknown"))?;
         let binary = self.binary().await;
@@ -188,7 +189,7 @@ impl LocalPostgres {
         .await
     }
 
-    /// Writes `pg_hba.conf` if it is ours to write; true if it was written.
+    /// Writes `pg_hba.conf` if the agent manages it. Returns whether it was written.
     pub(crate) async fn write_hba(&self) -> io::Result<bool> {
         let settings = self.settings();
         let (paths, modes) = (self.paths(), self.modes);
@@ -213,7 +214,7 @@ impl LocalPostgres {
         blocking(move || files::write(&paths, modes, &paths.pg_hba, text.as_bytes())).await.map(|()| true)
     }
 
-    /// Where local replication connections come from, if they do not use a socket.
+    /// Returns the source addresses of local replication connections, or an empty list if they use a Unix socket.
     async fn replication_addresses(&self) -> Vec<IpAddr> {
         let Addresses { replication, port, .. } = self.cached().addresses.clone();
         if replication.is_empty() || replication.starts_with('/') {
@@ -221,12 +222,12 @@ impl LocalPostgres {
         }
         let resolved = blocking(move || {
             let found = (replication.as_str(), port).to_socket_addrs();
-            found.map(|found| found.flat_map(|address| [Some(address.ip()), source_of(address)]).flatten().collect::<BTreeSet<_>>())
+            found.map(|found| found.flat_map(|address| [Some(address.ip()), source_address(address)]).flatten().collect::<BTreeSet<_>>())
         });
         resolved.await.map(|found| found.into_iter().collect()).unwrap_or_default()
     }
 
-    /// Writes `pg_ident.conf` if it is ours to write; true if it was written.
+    /// Writes `pg_ident.conf` if the agent manages it. Returns whether it was written.
     pub(crate) async fn write_ident(&self) -> io::Result<bool> {
         let settings = self.settings();
         let (paths, modes) = (self.paths(), self.modes);
@@ -241,7 +242,7 @@ impl LocalPostgres {
         blocking(move || files::write(&paths, modes, &paths.pg_ident, text.as_bytes())).await.map(|()| true)
     }
 
-    /// Writes `pg_hosts.conf` if the server has one and it is ours to write; true if it was written.
+    /// Writes `pg_hosts.conf` if the server version supports it and the agent manages it. Returns whether it was written.
     pub(crate) async fn write_hosts(&self) -> io::Result<bool> {
         let (paths, modes, lines) = (self.paths(), self.modes, self.settings().postgresql.pg_hosts());
         let redirected = paths.hosts_redirected(self.cached().parameters.get("hosts_file"));
@@ -251,7 +252,7 @@ impl LocalPostgres {
         blocking(move || files::write(&paths, modes, &paths.pg_hosts, hba::render_lines(&lines).as_bytes())).await.map(|()| true)
     }
 
-    /// Writes the access files; true if at least one was written. Failures are logged.
+    /// Writes the access files. Returns whether at least one was written. Failures are logged.
     pub(crate) async fn write_access_files(&self) -> bool {
         let mut written = false;
         for (file, result) in [
@@ -267,7 +268,7 @@ impl LocalPostgres {
         written
     }
 
-    /// Adds the first lines of a new cluster to `pg_hba.conf`, unless it is configured anyway.
+    /// Appends the bootstrap rules of a new cluster to `pg_hba.conf`, unless `postgresql.pg_hba` is set or `hba_file` points elsewhere.
     pub(crate) async fn append_hba(&self, lines: &[String]) -> io::Result<()> {
         let (paths, modes, lines) = (self.paths(), self.modes, lines.to_vec());
         let configured = self.settings().postgresql.pg_hba.as_ref().is_some_and(|lines| !lines.is_empty());
@@ -281,24 +282,24 @@ impl LocalPostgres {
         .await
     }
 
-    /// Everything that is written before a start.
+    /// Writes all configuration files before a start.
     pub(crate) async fn write_configuration_for_start(&self, parameters: &Parameters) -> Result<(), String> {
-        let written = |file: &str, error: io::Error| format!("cannot start PostgreSQL: {file} could not be written: {error}");
+        let write_error = |file: &str, error: io::Error| format!("cannot start PostgreSQL: {file} could not be written: {error}");
         // The configuration directory may not have been writable after the clone.
         let conf = self.paths().postgresql_conf;
         if !blocking(move || conf.exists()).await {
             self.restore_backups().await;
         }
-        self.write_postgresql_conf(Some(parameters)).await.map_err(|error| written("postgresql.conf", error))?;
+        self.write_postgresql_conf(Some(parameters)).await.map_err(|error| write_error("postgresql.conf", error))?;
         self.resolve_addresses();
-        self.write_hba().await.map_err(|error| written("pg_hba.conf", error))?;
-        self.write_ident().await.map_err(|error| written("pg_ident.conf", error))?;
-        self.write_hosts().await.map_err(|error| written("pg_hosts.conf", error))?;
+        self.write_hba().await.map_err(|error| write_error("pg_hba.conf", error))?;
+        self.write_ident().await.map_err(|error| write_error("pg_ident.conf", error))?;
+        self.write_hosts().await.map_err(|error| write_error("pg_hosts.conf", error))?;
         self.own_access_files();
         Ok(())
     }
 
-    /// Directories that must exist before a start.
+    /// Ensures that the directories that a start requires exist.
     pub(crate) async fn check_directories(&self, parameters: &Parameters) -> Result<(), String> {
         let settings = self.settings();
         let (data_dir, parameters) = (self.data_dir(), parameters.clone());
@@ -309,7 +310,7 @@ impl LocalPostgres {
         .await
     }
 
-    /// The server cannot become a hot standby in a recovery that ends by itself if a parameter was raised meanwhile.
+    /// Turns `hot_standby` off for a bootstrap recovery that ends in a promotion. A hot standby cannot replay past a raised parameter.
     pub(crate) fn disable_hot_standby_for_bootstrap(&self, parameters: &mut Parameters) {
         let cached = self.cached();
         let disable = match cached.stage {
@@ -329,7 +330,7 @@ impl LocalPostgres {
         blocking(move || files::save_backups(&paths, modes, hba, ident)).await;
     }
 
-    /// Puts missing configuration files back. Failures are logged.
+    /// Restores missing configuration files from their backups. Failures are logged.
     pub(crate) async fn restore_backups(&self) {
         let (paths, modes) = (self.paths(), self.modes);
         let (hba, ident) = self.redirected(&paths);
@@ -341,7 +342,7 @@ impl LocalPostgres {
         (paths.hba_redirected(cached.parameters.get("hba_file")), paths.ident_redirected(cached.parameters.get("ident_file")))
     }
 
-    /// Puts the credentials of `conninfo` into the password file; its path, if there is a password.
+    /// Writes the credentials of `conninfo` to the password file. Returns its path, or `None` without a password or after a failure.
     pub(crate) async fn write_passfile(&self, conninfo: &ConnInfo) -> Option<PathBuf> {
         let lines = conninfo.passfile_lines()?;
         let path = self.settings().postgresql.pgpass.clone();
@@ -363,16 +364,16 @@ impl LocalPostgres {
     }
 }
 
-/// Which address of this machine a connection to `destination` comes from. Between addresses of one machine it is usually the same, but whatever
-/// goes to `127.0.0.2` comes from `127.0.0.1`. Nothing is sent.
-fn source_of(destination: SocketAddr) -> Option<IpAddr> {
+/// Returns the source address of a connection to `destination`, without sending anything. For a local destination it is usually the same
+/// address, but a connection to `127.0.0.2` comes from `127.0.0.1`.
+fn source_address(destination: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(destination).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
 }
 
-/// The file that runs when `program` is called: names without a directory are looked up.
+/// Returns the file that executing `program` would run. A name without a directory is looked up in `PATH`.
 pub(crate) fn on_path(program: PathBuf) -> PathBuf {
     if program.components().count() > 1 {
         return program;
@@ -389,19 +390,20 @@ mod tests {
     use dcs_core::BootClock;
     use serde_json::json;
 
-    use super::source_of;
+    use super::source_address;
     use crate::postgres::{LocalPostgres, testing};
     use crate::settings::{BootstrapSettings, InCode, PostgresSettings};
 
     #[test]
-    fn what_goes_to_another_loopback_address_comes_from_the_first() {
-        let source = |destination: &str| source_of(destination.parse().expect("an address")).map(|address| address.to_string());
+    fn loopback_connections_originate_from_127_0_0_1() {
+        let source = |destination: &str| source_address(destination.parse().expect("an address")).map(|address| address.to_string());
         assert_eq!(source("127.0.0.1:5432").as_deref(), Some("127.0.0.1"));
         assert_eq!(source("127.8.9.10:5432").as_deref(), Some("127.0.0.1"));
     }
 
+    /// The file is written from PostgreSQL 19 on, unless its setting is empty or `hosts_file` points elsewhere.
     #[tokio::test]
-    async fn pg_hosts_is_written_from_version_19_unless_it_is_empty_or_redirected() {
+    async fn pg_hosts_is_written_only_when_supported_and_managed() {
         for (major, lines, hosts_file, is_written) in [
             (190_000, json!(["* a.crt a.key"]), None, true),
             (190_000, json!(["* a.crt a.key"]), Some("other.conf"), false),

@@ -13,19 +13,19 @@ use crate::postgres::datadir::control_data::LocalPosition;
 use crate::types::observation::{Monitor, Upstream};
 use crate::types::server::{DivergenceFacts, Inconclusive};
 
-/// Lines of history shown before the relevant one.
-const BEFORE: usize = 3;
+/// The number of history lines that are logged before the relevant one.
+const CONTEXT_LINES: usize = 3;
 
 fn inconclusive(reason: impl Into<String>) -> Inconclusive {
     Inconclusive(reason.into())
 }
 
-/// What an SQL login shows about the server to compare with.
+/// The state of the comparison source, as an SQL login shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SourceRole {
     Primary,
     OutOfConnections,
-    /// It is in recovery, or the login has failed for another reason.
+    /// The server is in recovery, or the login has failed for another reason.
     Unusable,
 }
 
@@ -36,7 +36,7 @@ impl LocalPostgres {
         if self.role_of_source(leader, deadline).await == SourceRole::Unusable {
             return Err(inconclusive(format!("{} cannot be used for a comparison now", leader.name)));
         }
-        let (leader_timeline, leader_history) = self.ask_leader(leader, local.timeline, deadline).await?;
+        let (leader_timeline, leader_history) = self.read_leader_history(leader, local.timeline, deadline).await?;
         let namesake = self.namesake(leader, local, leader_timeline, leader_history.as_deref().unwrap_or_default(), deadline).await;
         Ok(DivergenceFacts {
             local_timeline: local.timeline,
@@ -49,7 +49,7 @@ impl LocalPostgres {
         })
     }
 
-    /// The local position, and the end of the checkpoint record of a former primary.
+    /// Returns the local position and, for a former primary, the end of its checkpoint record.
     async fn local_position(&self, deadline: Deadline) -> Result<(LocalPosition, Option<Lsn>), Inconclusive> {
         let mut running = None;
         if self.postmaster().await.is_some() {
@@ -65,11 +65,11 @@ impl LocalPostgres {
             Some(position) => Some(position),
             None => self.read_control_data(deadline).await.ok().and_then(|data| data.local_position()),
         };
-        let shown = |value: Option<String>| value.unwrap_or_else(|| "None".to_owned());
+        let or_none = |value: Option<String>| value.unwrap_or_else(|| "None".to_owned());
         tracing::info!(
             "Local timeline={} lsn={}",
-            shown(position.map(|position| position.timeline.to_string())),
-            shown(position.map(|position| position.lsn.to_string()))
+            or_none(position.map(|position| position.timeline.to_string())),
+            or_none(position.map(|position| position.lsn.to_string()))
         );
         let position = position.ok_or_else(|| inconclusive("the local position is unknown"))?;
         let end = if position.in_recovery { None } else { self.checkpoint_end(position.timeline, position.lsn).await };
@@ -88,11 +88,11 @@ impl LocalPostgres {
                 }
             }
         };
-        let (timeline, lsn) = read_together(|| self.identify_own_timeline(deadline), replayed).await?;
+        let (timeline, lsn) = read_timeline_and_position(|| self.identify_own_timeline(deadline), replayed).await?;
         Some(LocalPosition { in_recovery: true, timeline, lsn })
     }
 
-    /// Where the last checkpoint record of a cleanly stopped primary ends.
+    /// Returns the end of the last checkpoint record of a cleanly stopped primary.
     async fn checkpoint_end(&self, timeline: Timeline, checkpoint: Lsn) -> Option<Lsn> {
         let (stdout, stderr) = self.dump_wal(timeline, checkpoint, 2).await?;
         let end = waldump::checkpoint_end(&stdout, &stderr, checkpoint);
@@ -104,19 +104,19 @@ impl LocalPostgres {
         end
     }
 
-    /// Whether `leader` admits an SQL session and accepts writes.
+    /// Whether `leader` accepts an SQL session and is writable.
     pub(crate) async fn is_not_in_recovery(&self, leader: &Upstream, deadline: Deadline) -> bool {
         self.role_of_source(leader, deadline).await == SourceRole::Primary
     }
 
     async fn role_of_source(&self, leader: &Upstream, deadline: Deadline) -> SourceRole {
         let sql = "SELECT pg_catalog.pg_is_in_recovery()";
-        let ask = async {
+        let request = async {
             let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
             let mut connection = self.connect_to_leader(leader, SHORT_OPTIONS, deadline).await?;
             connection.query(sql, deadline).await
         };
-        match ask.await {
+        match request.await {
             Ok(rows) if rows.first().is_some_and(|row| !row.flag(0)) => SourceRole::Primary,
             Ok(_) => {
                 tracing::info!("Leader is still in_recovery and therefore can't be used for rewind");
@@ -137,7 +137,7 @@ impl LocalPostgres {
         }
     }
 
-    async fn ask_leader(
+    async fn read_leader_history(
         &self,
         leader: &Upstream,
         local: Timeline,
@@ -145,7 +145,7 @@ impl LocalPostgres {
     ) -> Result<(Timeline, Option<Vec<HistoryLine>>), Inconclusive> {
         let settings = self.settings();
         let target = self.upstream_target(leader, &settings.postgresql.authentication.replication).writable();
-        let ask = async {
+        let request = async {
             let mut walsender = Walsender::open(&target, deadline).await?;
             let identity = walsender.identify(deadline).await?;
             let timeline = identity.timeline;
@@ -158,7 +158,7 @@ impl LocalPostgres {
             };
             Ok::<_, crate::postgres::client::walsender::WalsenderError>((identity, history))
         };
-        let (Identity { system_id, timeline, .. }, history) = ask.await.map_err(|error| {
+        let (Identity { system_id, timeline, .. }, history) = request.await.map_err(|error| {
             let reason = chain(&error);
             tracing::error!("Exception when working with primary via replication connection: {reason}");
             inconclusive(reason)
@@ -179,9 +179,9 @@ impl LocalPostgres {
     }
 }
 
-/// A standby's timeline and a position on that timeline. No query returns both, and replay may cross a timeline switch between
-/// two queries. So the timeline is read again after the position, until it is the same.
-async fn read_together<T, L>(mut timeline: impl FnMut() -> T, mut position: impl FnMut() -> L) -> Option<(Timeline, Lsn)>
+/// Reads a standby's timeline and a position on that timeline. No query returns both, and replay may cross a timeline switch between
+/// two queries. So this reads the timeline before and after the position, and retries until the two match.
+async fn read_timeline_and_position<T, L>(mut timeline: impl FnMut() -> T, mut position: impl FnMut() -> L) -> Option<(Timeline, Lsn)>
 where
     T: Future<Output = Option<Timeline>>,
     L: Future<Output = Option<Lsn>>,
@@ -196,15 +196,15 @@ where
     }
 }
 
-/// Shows the part of the leader's history that matters here.
+/// Logs the part of the leader's history around the `local` timeline.
 fn log_history(lines: &[HistoryLine], local: Timeline) {
-    let shown = |line: &HistoryLine| format!("{}\t{}\t{}", line.timeline, line.lsn, line.reason);
+    let format_line = |line: &HistoryLine| format!("{}\t{}\t{}", line.timeline, line.lsn, line.reason);
     let relevant = lines.iter().position(|line| line.timeline >= local.0).unwrap_or(lines.len());
-    let first = relevant.saturating_sub(BEFORE);
-    let end = if relevant + BEFORE + 1 >= lines.len() { lines.len() } else { relevant + 2 };
-    let mut text: Vec<String> = lines[first..end].iter().map(shown).collect();
+    let first = relevant.saturating_sub(CONTEXT_LINES);
+    let end = if relevant + CONTEXT_LINES + 1 >= lines.len() { lines.len() } else { relevant + 2 };
+    let mut text: Vec<String> = lines[first..end].iter().map(format_line).collect();
     if let Some(last) = lines.last().filter(|_| end < lines.len()) {
-        text.extend(["...".to_owned(), shown(last)]);
+        text.extend(["...".to_owned(), format_line(last)]);
     }
     tracing::info!("primary: history={}", text.join("\n"));
 }
@@ -216,13 +216,14 @@ mod tests {
 
     use super::*;
 
+    /// A position is never paired with a timeline that ended before it.
     /// Must hold: X32
     #[tokio::test]
-    async fn a_position_is_never_paired_with_a_timeline_that_ended_before_it() {
+    async fn timeline_and_position_stay_consistent_across_switch() {
         for switch_at in 0..5 {
             let reads = Cell::new(0);
             let standby = || if reads.replace(reads.get() + 1) < switch_at { (Timeline(1), Lsn(100)) } else { (Timeline(2), Lsn(150)) };
-            let read = read_together(|| ready(Some(standby().0)), || ready(Some(standby().1))).await;
+            let read = read_timeline_and_position(|| ready(Some(standby().0)), || ready(Some(standby().1))).await;
             assert!([Some((Timeline(1), Lsn(100))), Some((Timeline(2), Lsn(150)))].contains(&read), "{switch_at}: {read:?}");
         }
     }

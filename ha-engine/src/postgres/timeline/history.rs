@@ -2,8 +2,8 @@
 
 use dcs_core::model::{HistoryLine, Lsn};
 
-/// Reads a history file, or the answer to `TIMELINE_HISTORY`. Lines with three fields separated by tabs count; all others
-/// (comments, empty lines, damage) are skipped.
+/// Parses a history file, or the response to `TIMELINE_HISTORY`. An entry is a line with three tab-separated fields. Other lines
+/// (comments, empty or corrupt lines) are skipped.
 pub(crate) fn parse(text: &str) -> Vec<HistoryLine> {
     text.lines().filter_map(parse_line).collect()
 }
@@ -22,13 +22,13 @@ mod tests {
 
     use super::*;
 
-    /// As PostgreSQL writes them.
+    /// Formats `lines` as PostgreSQL writes them.
     fn render(lines: &[HistoryLine]) -> String {
         lines.iter().map(|line| format!("{}\t{}\t{}\n", line.timeline, line.lsn, line.reason)).collect()
     }
 
     #[test]
-    fn a_history_file_is_read_and_written_back() {
+    fn history_file_round_trips() {
         let text = "1\t0/3000148\tno recovery target specified\n2\tA/40000A0\tbefore 2026-01-01 00:00:00+00\n";
         let lines = parse(text);
         assert_eq!(lines.len(), 2);
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_no_entries_are_skipped() {
+    fn comments_and_malformed_lines_are_skipped() {
         let text = "# comment\n\n1\t0/3000148\n1\tx\treason\nx\t0/1\treason\n1\t0/1\ta\tb\n3\t0/5\tkept\r\n";
         let lines = parse(text);
         assert_eq!(lines.iter().map(|line| line.timeline).collect::<Vec<_>>(), [3]);
@@ -53,7 +53,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_can_be_read(timeline in 1u32.., lsn in any::<u64>(), reason in "[a-z][a-z ]{0,20}[a-z]") {
+        fn arbitrary_history_line_round_trips(timeline in 1u32.., lsn in any::<u64>(), reason in "[a-z][a-z ]{0,20}[a-z]") {
             let line = HistoryLine { timeline, lsn: Lsn(lsn), reason, timestamp: None, new_leader: None };
             prop_assert_eq!(parse(&render(std::slice::from_ref(&line))), vec![line]);
         }

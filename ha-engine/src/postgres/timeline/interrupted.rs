@@ -9,29 +9,31 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::RewindOutcome;
 
-/// The most WAL that is saved. It also gets at most a tenth of the free space, because the rewind comes first.
-const MOST_WAL: u64 = 4 << 30;
+/// The maximum size of the saved WAL. It is also limited to a tenth of the free space, because the rewind itself has priority.
+const MAX_SAVED_WAL: u64 = 4 << 30;
 
-/// Longer than a checkpoint record, which may continue in the next segment.
-const LAST_RECORD: u64 = 8192;
+/// An upper bound on the length of a checkpoint record, which may continue in the next segment.
+const LAST_RECORD_MARGIN: u64 = 8192;
 
 impl LocalPostgres {
-    /// A failure does not prevent the rewind.
+    /// Saves the state that is needed to repeat an interrupted rewind. A failure does not prevent the rewind.
     pub(super) async fn make_rewind_repeatable(&self) {
         let Ok(control) = self.read_control_data(Deadline::after(PROGRAM)).await else { return };
         let (data_dir, segments) = (self.data_dir(), Segments::of(&control).unwrap_or(Segments::USUAL));
-        let end = Lsn(control.checkpoint.0.saturating_add(LAST_RECORD)).max(control.minimum_recovery_end);
+        let end = Lsn(control.checkpoint.0.saturating_add(LAST_RECORD_MARGIN)).max(control.minimum_recovery_end);
         let saved = blocking(move || {
             let available =
                 volumes::space(std::path::absolute(&data_dir)?.parent().unwrap_or(&data_dir)).map_or(0, |volume| volume.available);
-            rewind_undo::save(&data_dir, segments, end, MOST_WAL.min(available / 10)).inspect_err(|_| drop(rewind_undo::remove(&data_dir)))
+            rewind_undo::save(&data_dir, segments, end, MAX_SAVED_WAL.min(available / 10))
+                .inspect_err(|_| drop(rewind_undo::remove(&data_dir)))
         });
         if let Err(error) = saved.await {
             tracing::warn!("cannot save the WAL beside the data directory: {error}; an interrupted rewind may need a reinitialization");
         }
     }
 
-    /// Undoes what would mislead `pg_rewind`. `timelines` are those of `source`. An error is the outcome of this attempt.
+    /// Undoes the changes of an interrupted rewind that would mislead `pg_rewind`. `timelines` is the history of `source`. An error holds
+    /// the outcome of this attempt.
     pub(super) async fn prepare_another_rewind(&self, source: &Upstream, timelines: &[String]) -> Result<(), RewindOutcome> {
         let name = &source.name;
         if !self.was_rewound_to(timelines).await {
@@ -63,14 +65,14 @@ impl LocalPostgres {
         }
     }
 
-    /// Whether this history includes the one from which an interrupted rewind copied pages. Pages of another history would go undetected.
+    /// Whether `timelines` includes the one from which an interrupted rewind copied pages. Pages of another history would go undetected.
     async fn was_rewound_to(&self, timelines: &[String]) -> bool {
         let path = self.data_dir();
         blocking(move || markers::rewind::source(&path)).await.is_some_and(|source| timelines.contains(&source))
     }
 
-    /// Whether the source has started a timeline with the ID `local` since the interrupted rewind. `pg_rewind` would take it for ours,
-    /// report that there is nothing to do, and leave the mixed pages in place.
+    /// Whether the source has started a timeline with the ID `local` since the interrupted rewind. `pg_rewind` would mistake it for the
+    /// local timeline, report that there is nothing to do, and leave the mixed pages in place.
     async fn has_reused_timeline(&self, timelines: &[String], local: Timeline) -> bool {
         let path = self.data_dir();
         let marked = blocking(move || markers::rewind::source(&path)).await;

@@ -19,10 +19,10 @@ impl LocalPostgres {
         let size = self.segments().await.unwrap_or(Segments::USUAL);
         let (from, wal, cancel) = (self.data_dir().join("pg_wal"), wal.clone(), cancel.clone());
         let (name, now) = (dcs_core::keys::slot_name_from_member(self.settings().name.as_str()), jiff::Timestamp::now());
-        let made = format!("{name}-{}{:03}Z", now.strftime("%Y%m%dT%H%M%S"), now.subsec_millisecond());
-        let into = wal.directory.join(made);
-        let shown = into.display().to_string();
-        blocking(move || copy(&from, &into, &wal, size, &cancel)).await.map_err(|error| OperationFailed(format!("{shown}: {error}")))
+        let copy_name = format!("{name}-{}{:03}Z", now.strftime("%Y%m%dT%H%M%S"), now.subsec_millisecond());
+        let into = wal.directory.join(copy_name);
+        let path_text = into.display().to_string();
+        blocking(move || copy(&from, &into, &wal, size, &cancel)).await.map_err(|error| OperationFailed(format!("{path_text}: {error}")))
     }
 }
 
@@ -30,7 +30,7 @@ fn copy(from: &Path, into: &Path, wal: &WalToKeep, size: Segments, cancel: &Canc
     let mut unfinished = into.as_os_str().to_owned();
     unfinished.push(".unfinished");
     let unfinished = PathBuf::from(unfinished);
-    // The process may have a host's umask, and WAL holds table data.
+    // Set the mode explicitly: the process may have the umask of an embedding application, and WAL holds table data.
     DirBuilder::new().recursive(true).mode(0o750 & fs::metadata(from)?.mode() | 0o700).create(&unfinished)?;
     match copy_files(from, &unfinished, wal, size, cancel) {
         Ok(segments) => {
@@ -52,7 +52,7 @@ fn copy_files(from: &Path, into: &Path, wal: &WalToKeep, size: Segments, cancel:
         let entry = entry?;
         let name = entry.file_name();
         let Some(name) = name.to_str() else { continue };
-        let is_segment = belongs(name, wal.since, size);
+        let is_segment = is_segment_to_keep(name, wal.since, size);
         if !is_segment && !name.ends_with(".history") {
             continue;
         }
@@ -73,9 +73,9 @@ fn copy_files(from: &Path, into: &Path, wal: &WalToKeep, size: Segments, cancel:
 
 /// Whether `name` is a segment to keep: on the abandoned timeline from the divergence point on, or on a later timeline. If the divergence
 /// point is unknown, all segments are kept.
-fn belongs(name: &str, since: Option<(Timeline, Lsn)>, size: Segments) -> bool {
+fn is_segment_to_keep(name: &str, since: Option<(Timeline, Lsn)>, size: Segments) -> bool {
     let Some((timeline, segment)) = size.parse(name.strip_suffix(".partial").unwrap_or(name)) else { return false };
-    since.is_none_or(|(left, lsn)| timeline > left.0 || (timeline == left.0 && segment >= size.number(lsn)))
+    since.is_none_or(|(abandoned, lsn)| timeline > abandoned.0 || (timeline == abandoned.0 && segment >= size.number(lsn)))
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_are_kept_from_the_one_on_in_which_the_histories_parted() {
+    fn segments_are_kept_from_divergence_point() {
         let since = Some((Timeline(2), Lsn(0x1_0500_0010)));
         for (name, kept) in [
             ("000000020000000100000005", true),
@@ -106,38 +106,40 @@ mod tests {
             ("archive_status", false),
             ("000000020000000100000005.00000028.backup", false),
         ] {
-            assert_eq!(belongs(name, since, SIZE), kept, "{name}");
+            assert_eq!(is_segment_to_keep(name, since, SIZE), kept, "{name}");
         }
-        assert!(belongs("000000010000000100000007", None, SIZE), "all of them if nothing is known");
-        assert!(!belongs("archive_status", None, SIZE));
+        assert!(is_segment_to_keep("000000010000000100000007", None, SIZE), "all segments are kept if the divergence point is unknown");
+        assert!(!is_segment_to_keep("archive_status", None, SIZE));
     }
 
     #[test]
-    fn segments_of_another_size_are_counted_rightly() {
+    fn selection_respects_non_default_segment_size() {
         let (since, size) = (Some((Timeline(1), Lsn(0x1_4000_0000))), Segments::of_size(1 << 30).unwrap());
-        assert!(belongs("000000010000000100000001", since, size));
-        assert!(!belongs("000000010000000100000000", since, size));
+        assert!(is_segment_to_keep("000000010000000100000001", since, size));
+        assert!(!is_segment_to_keep("000000010000000100000000", since, size));
     }
 
     #[test]
-    fn a_copy_has_the_segments_the_history_and_a_note_and_its_name_only_when_it_is_whole() {
+    fn copy_saves_segments_history_and_readme_atomically() {
         let dir = tempfile::tempdir().expect("a directory");
         let from = dir.path().join("pg_wal");
-        fs::create_dir_all(from.join("archive_status")).expect("made");
+        fs::create_dir_all(from.join("archive_status")).expect("pg_wal is created");
         for name in ["000000010000000000000003", "000000010000000000000004", "00000002.history"] {
-            fs::write(from.join(name), name).expect("written");
+            fs::write(from.join(name), name).expect("the file is written");
         }
         let kept = dir.path().join("kept");
-        let made = copy(&from, &kept.join("a-1"), &wal(&kept, Some((1, 4 * SIZE.size()))), SIZE, &Cancel::never()).expect("copied");
-        assert_eq!(made, KeptWal { directory: kept.join("a-1"), segments: 1 });
-        let mut names: Vec<_> = fs::read_dir(&made.directory).expect("there").map(|entry| entry.expect("one").file_name()).collect();
+        let saved =
+            copy(&from, &kept.join("a-1"), &wal(&kept, Some((1, 4 * SIZE.size()))), SIZE, &Cancel::never()).expect("the copy succeeds");
+        assert_eq!(saved, KeptWal { directory: kept.join("a-1"), segments: 1 });
+        let mut names: Vec<_> =
+            fs::read_dir(&saved.directory).expect("the copy exists").map(|entry| entry.expect("a directory entry").file_name()).collect();
         names.sort();
         assert_eq!(names, ["000000010000000000000004", "00000002.history", "README"]);
 
         let cancelled = CancelSource::new();
         cancelled.cancel();
         copy(&from, &kept.join("a-2"), &wal(&kept, None), SIZE, &cancelled.token()).expect_err("cancelled");
-        assert_eq!(fs::read_dir(&kept).expect("there").count(), 1, "nothing is left of half a copy");
-        copy(&dir.path().join("nothing"), &kept.join("a-3"), &wal(&kept, None), SIZE, &Cancel::never()).expect_err("no WAL there");
+        assert_eq!(fs::read_dir(&kept).expect("the directory exists").count(), 1, "the partial copy is removed");
+        copy(&dir.path().join("nothing"), &kept.join("a-3"), &wal(&kept, None), SIZE, &Cancel::never()).expect_err("the source is missing");
     }
 }

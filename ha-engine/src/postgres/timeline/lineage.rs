@@ -14,7 +14,7 @@ use crate::types::observation::Upstream;
 pub(crate) struct Lineage(Vec<(u32, Lsn)>);
 
 impl Lineage {
-    /// `history` is the history file of `current`.
+    /// Builds the lineage of `current` from the lines of its history file.
     pub(crate) fn new(current: Timeline, history: &[HistoryLine]) -> Self {
         let begins = std::iter::once(Lsn::ZERO).chain(history.iter().map(|line| line.lsn));
         Self(history.iter().map(|line| line.timeline).chain([current.0]).zip(begins).collect())
@@ -28,7 +28,7 @@ impl Lineage {
         self.0.iter().find(|(id, _)| *id == timeline).map(|(_, begin)| *begin)
     }
 
-    /// The timeline that continues at `lsn`.
+    /// Returns the timeline that holds the WAL starting at `lsn`.
     pub(crate) fn at(&self, lsn: Lsn) -> u32 {
         self.0.iter().rfind(|(_, begin)| *begin <= lsn).map_or(1, |(id, _)| *id)
     }
@@ -39,14 +39,14 @@ impl Lineage {
         rest.next().is_some() && rest.next().is_none_or(|(_, end)| lsn <= *end)
     }
 
-    /// The file from which a recovery reads this segment. A new timeline copies the segment in which it begins.
+    /// Returns the name of the file from which recovery reads segment `number`. A new timeline copies the segment in which it begins.
     pub(crate) fn file(&self, segments: Segments, number: u64) -> String {
         segments.name(self.at(Lsn(segments.start(number).0.saturating_add(segments.size() - 1))), number)
     }
 }
 
 impl LocalPostgres {
-    /// The local lineage of `timeline`, if its history file can be read.
+    /// Returns the local lineage of `timeline`, if its history file can be read.
     pub(crate) async fn lineage(&self, timeline: Timeline) -> Option<Lineage> {
         let lines = if timeline > Timeline(1) { self.read_history_file(timeline).await?.0 } else { Vec::new() };
         Some(Lineage::new(timeline, &lines))
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lineage_knows_its_positions_and_its_files() {
+    fn lineage_maps_positions_and_segments_to_timelines() {
         let lineage = Lineage::new(Timeline(5), &history::parse("1\t0/3000100\tx\n2\t0/6000000\tx\n"));
         for (timeline, lsn, contained) in [(1, 0x300_0100, true), (1, 0x300_0101, false), (3, 0x600_0000, false), (5, u64::MAX, true)] {
             assert_eq!(lineage.contains(timeline, Lsn(lsn)), contained, "{timeline} {lsn:x}");

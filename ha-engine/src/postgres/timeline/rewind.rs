@@ -23,31 +23,31 @@ use crate::types::observation::Upstream;
 use crate::types::page_format::PageFormat;
 use crate::types::server::{RewindOutcome, StopHook, StopMode, StopOutcome, StopRequest};
 
-/// Timeout for a short query on the source.
-const QUESTION: Duration = Duration::from_secs(6);
+/// The timeout for a short query on the source.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// How long `pg_rewind` may do no I/O. An unresponsive source must not block the node forever.
-const PATIENCE: Duration = Duration::from_secs(15 * 60);
+/// How long `pg_rewind` may run without any I/O. An unresponsive source must not block the node forever.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// How long the machine of the source may acknowledge no packet.
-const SILENCE: Duration = Duration::from_secs(30);
+/// How long the source host may leave packets unacknowledged before the connection fails.
+const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The least free space, in MiB, at which `pg_rewind` starts. It copies whole WAL segments, and cannot resume after a failed write.
-const LEAST_SPACE: u64 = 64;
+/// The minimum free space, in MiB, to start `pg_rewind`. It copies whole WAL segments, and cannot resume after a failed write.
+const MIN_FREE_MIB: u64 = 64;
 
-/// How often a rewind is repeated after a source that still responds has dropped its connection.
-const MOST_DROPS: u32 = 3;
+/// The maximum number of retries after a source that still responds has dropped the connection of `pg_rewind`.
+const MAX_DISCONNECTS: u32 = 3;
 
-/// How running `pg_rewind` ended.
+/// The outcome of running `pg_rewind`.
 enum Attempt {
     Done,
     Cancelled,
     /// The source was out of connections. Nothing has changed.
-    NotAdmitted,
-    /// It has lost its connection after it began to write.
+    OutOfConnections,
+    /// `pg_rewind` lost its connection after it began to write.
     Disconnected,
     Failed {
-        /// It may have changed something.
+        /// Whether `pg_rewind` may have changed the data directory.
         begun: bool,
     },
 }
@@ -61,7 +61,7 @@ impl LocalPostgres {
             return not_yet(reason.to_owned());
         }
         let (path, programs) = (self.data_dir(), [self.program("pg_rewind")]);
-        // A former engine of this very process may have left it running.
+        // An earlier engine in this process may have left `pg_rewind` running.
         if !blocking(move || processes::working_on(&path, &programs)).await.is_empty() {
             return not_yet("another pg_rewind is running on the data directory".to_owned());
         }
@@ -70,7 +70,7 @@ impl LocalPostgres {
             tracing::error!("Can not run pg_rewind again: the machine went down before what it had written was on disk");
             return RewindOutcome::Failed;
         }
-        // Files may be partially written now, and must not be archived.
+        // After an interrupted rewind, files may be partially written and must not be archived.
         if !half_rewound {
             self.archive_ready_wal(cancel).await;
             self.pin_unarchived_wal().await;
@@ -93,7 +93,7 @@ impl LocalPostgres {
             tracing::error!("cannot rewind: grant the rewind user EXECUTE on function {function} on {}", source.name);
             return RewindOutcome::Refused(source.name.clone());
         }
-        match self.format_obstacle(source).await {
+        match self.page_format_mismatch(source).await {
             Ok(None) => {}
             Ok(Some(difference)) => {
                 tracing::error!("cannot rewind, because this node's pages would be unreadable: {difference}; reinitialize this node");
@@ -102,8 +102,8 @@ impl LocalPostgres {
             Err(error) => return not_yet(format!("cannot compare the control file with that of {}: {error}", source.name)),
         }
         let path = self.data_dir();
-        if let Some(full) = blocking(move || lacking_space(&path, LEAST_SPACE)).await {
-            tracing::error!("cannot rewind: the volume of {} has less than {LEAST_SPACE} MiB available; free some space", shown(&full));
+        if let Some(full) = blocking(move || directory_low_on_space(&path, MIN_FREE_MIB)).await {
+            tracing::error!("cannot rewind: the volume of {} has less than {MIN_FREE_MIB} MiB available; free some space", shown(&full));
             return RewindOutcome::Refused(source.name.clone());
         }
         if !half_rewound {
@@ -122,17 +122,17 @@ impl LocalPostgres {
                 RewindOutcome::Done
             }
             Attempt::Cancelled => not_yet("cancelled".to_owned()),
-            Attempt::NotAdmitted => not_yet(format!("{} has no free connection for pg_rewind", source.name)),
+            Attempt::OutOfConnections => not_yet(format!("{} has no free connection for pg_rewind", source.name)),
             Attempt::Disconnected => {
-                let is_healthy = self.is_not_in_recovery(source, Deadline::after(QUESTION)).await;
+                let is_healthy = self.is_not_in_recovery(source, Deadline::after(QUERY_TIMEOUT)).await;
                 self.cached().dropped_rewinds += u32::from(is_healthy);
-                if self.cached().dropped_rewinds > MOST_DROPS {
+                if self.cached().dropped_rewinds > MAX_DISCONNECTS {
                     tracing::error!("Failed to rewind from healthy primary: {}", source.name);
                     return RewindOutcome::Failed;
                 }
                 not_yet(format!("pg_rewind has lost its connection to {}, and will be repeated", source.name))
             }
-            Attempt::Failed { begun } if self.is_not_in_recovery(source, Deadline::after(QUESTION)).await => {
+            Attempt::Failed { begun } if self.is_not_in_recovery(source, Deadline::after(QUERY_TIMEOUT)).await => {
                 tracing::error!("Failed to rewind from healthy primary: {}", source.name);
                 if begun { RewindOutcome::Failed } else { RewindOutcome::Refused(source.name.clone()) }
             }
@@ -148,19 +148,20 @@ impl LocalPostgres {
     /// Whether the rewind user may call the function that `pg_rewind` first needs after it has begun to write.
     async fn may_read_files_of(&self, source: &Upstream) -> Option<bool> {
         let sql = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)', 'EXECUTE')";
-        let deadline = Deadline::after(QUESTION);
+        let deadline = Deadline::after(QUERY_TIMEOUT);
         let mut connection = self.connect_to_leader(source, SHORT_OPTIONS, deadline).await.ok()?;
         Some(connection.query(sql, deadline).await.ok()?.first()?.flag(0))
     }
 
-    /// `pg_rewind` installs the source's control file, and does not check that it describes the pages that stay.
-    async fn format_obstacle(&self, source: &Upstream) -> anyhow::Result<Option<String>> {
+    /// Returns the difference between the page formats of this node and `source` that rules out a rewind, if any. `pg_rewind` installs the
+    /// source's control file without checking that it matches the remaining local pages.
+    async fn page_format_mismatch(&self, source: &Upstream) -> anyhow::Result<Option<String>> {
         let own = match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM)).await {
-            // `pg_rewind` fails on it too.
+            // `pg_rewind` fails on an invalid control file too.
             Err(ReadError::Rejected(_)) => return Ok(None),
             control => PageFormat::of_control(&control?),
         };
-        let deadline = Deadline::after(QUESTION);
+        let deadline = Deadline::after(QUERY_TIMEOUT);
         let mut connection = self.connect_to_leader(source, SHORT_OPTIONS, deadline).await?;
         Ok(own.rewind_obstacle(&connection.page_format(deadline).await?, source.name.as_str()))
     }
@@ -173,8 +174,8 @@ impl LocalPostgres {
         }
     }
 
-    /// Whether an interrupted rewind left the data. Call it before changing the data: it removes the marker of a rewind that finished on
-    /// its own, which the next control file change would make look interrupted.
+    /// Whether an interrupted rewind has left the data partially rewound. Call it before changing the data: it removes the marker of a
+    /// rewind that finished unsupervised, which would look interrupted after the next change to the control file.
     pub(crate) async fn is_half_rewound(&self) -> bool {
         let path = self.data_dir();
         let half_rewound = blocking(move || markers::rewind::is_half_rewound(&path)).await;
@@ -186,36 +187,36 @@ impl LocalPostgres {
 
     /// Removes the marker once the data is fully rewound or replaced.
     pub(crate) async fn remove_rewind_mark(&self) {
-        self.remove_mark_with(markers::rewind::remove).await;
+        self.remove_marker_with(markers::rewind::remove).await;
     }
 
-    async fn remove_mark_with(&self, remove: fn(&Path) -> std::io::Result<()>) {
+    async fn remove_marker_with(&self, remove: fn(&Path) -> std::io::Result<()>) {
         let path = self.data_dir();
         if let Err(error) = blocking(move || remove(&path)).await {
             tracing::error!("could not remove the rewind marker, which may prevent PostgreSQL from starting: {error}");
         }
     }
 
-    async fn put_rewind_mark(&self, timelines: &[String]) {
+    async fn write_rewind_marker(&self, timelines: &[String]) {
         let (path, source) = (self.data_dir(), timelines.last().cloned().unwrap_or_default());
         if let Err(error) = blocking(move || markers::rewind::put(&path, &source)).await {
-            // Without a rewind the node would never come back.
+            // Continue without the marker: the node cannot rejoin without a rewind.
             tracing::warn!("cannot create the rewind marker beside the data directory: {error}; an interrupted rewind will go undetected");
         }
     }
 
-    /// The source's timelines with their start positions, or `None` if it cannot be queried.
+    /// Returns the source's timelines with their start positions, or `None` if the source cannot be queried.
     async fn timelines_of(&self, source: &Upstream) -> Option<Vec<String>> {
         let target = self.upstream_target(source, &self.settings().postgresql.authentication.replication).writable();
-        let deadline = Deadline::after(QUESTION);
-        let ask = async {
+        let deadline = Deadline::after(QUERY_TIMEOUT);
+        let request = async {
             let mut walsender = Walsender::open(&target, deadline).await?;
             let timeline = walsender.identify(deadline).await?.timeline;
-            // The first one has no history.
+            // The first timeline has no history file.
             let history = if timeline > Timeline(1) { walsender.history(timeline, deadline).await? } else { None };
             Ok::<_, WalsenderError>((timeline, history.unwrap_or_default()))
         };
-        match ask.await {
+        match request.await {
             Ok((timeline, history)) => Some(timelines(timeline, &history::parse(&history))),
             Err(error) => {
                 tracing::error!("Exception when working with primary via replication connection: {}", dcs_core::chain(&error));
@@ -224,8 +225,8 @@ impl LocalPostgres {
         }
     }
 
-    /// Whether `pg_rewind` has written its last file. Another attempt would take the data for a part of the source's history, and leave
-    /// them as they are.
+    /// Whether `pg_rewind` has written the control file, its last file. Another attempt would treat the data as part of the source's
+    /// history, and leave it unchanged.
     async fn has_new_control_file(&self) -> bool {
         let path = self.data_dir();
         blocking(move || ClusterState::peek(&path)).await == Some(ClusterState::InArchiveRecovery)
@@ -242,7 +243,7 @@ impl LocalPostgres {
 
     /// Checks that the source is a primary whose control file already has its timeline, because `pg_rewind` trusts the control file.
     async fn check_source(&self, source: &Upstream, checkpointed: bool, cancel: &Cancel) -> Result<(), String> {
-        if checkpointed && !self.is_not_in_recovery(source, Deadline::after(QUESTION)).await {
+        if checkpointed && !self.is_not_in_recovery(source, Deadline::after(QUERY_TIMEOUT)).await {
             return Err(format!("{} is not accessible or not a primary", source.name));
         }
         if !checkpointed && !source.remote {
@@ -254,8 +255,8 @@ impl LocalPostgres {
         let authentication = &settings.postgresql.authentication;
         // A superuser can run the checkpoint; other users can only check for one. Verify the member key's claim too: it may predate a power
         // failure and another promotion.
-        let runs_it = !checkpointed && authentication.rewind() == &authentication.superuser;
-        let checked = if runs_it { self.checkpoint_on(source, cancel).await } else { self.has_checkpoint(source).await };
+        let runs_checkpoint = !checkpointed && authentication.rewind() == &authentication.superuser;
+        let checked = if runs_checkpoint { self.checkpoint_on(source, cancel).await } else { self.has_checkpoint(source).await };
         checked.map_err(|reason| {
             tracing::warn!("Can not use {} for rewind: {reason}", source.name);
             format!("Can not use {} for rewind: {reason}", source.name)
@@ -291,12 +292,12 @@ impl LocalPostgres {
         let sql = "SELECT NOT pg_catalog.pg_is_in_recovery() AND pg_catalog.substr(pg_catalog.pg_walfile_name(\
              pg_catalog.pg_current_wal_lsn()), 1, 8) = pg_catalog.lpad(pg_catalog.upper(pg_catalog.to_hex(timeline_id)), 8, '0') \
              FROM pg_catalog.pg_control_checkpoint()";
-        let deadline = Deadline::after(QUESTION);
-        let ask = async {
+        let deadline = Deadline::after(QUERY_TIMEOUT);
+        let request = async {
             let mut connection = self.connect_to_leader(source, SHORT_OPTIONS, deadline).await?;
             connection.query(sql, deadline).await
         };
-        match ask.await {
+        match request.await {
             Ok(rows) if rows.first().is_some_and(|row| row.flag(0)) => Ok(()),
             Ok(_) => Err("leader has not run a checkpoint yet"),
             Err(error) => {
@@ -306,8 +307,8 @@ impl LocalPostgres {
         }
     }
 
-    /// The restore commands that may have this node's WAL. The first is in `postgresql.conf` afterwards, where `pg_rewind` looks for it. A
-    /// former primary has none there.
+    /// Returns the restore commands that may provide this node's WAL. Writes the first to `postgresql.conf`, where `pg_rewind` looks for
+    /// it: a former primary has none there.
     async fn restore_commands_for_rewind(&self) -> Vec<String> {
         let mut commands = self.restore_commands();
         if let Some(command) = commands.first() {
@@ -333,20 +334,21 @@ impl LocalPostgres {
         false
     }
 
-    /// Runs `pg_rewind`, fetching WAL that it misses and cannot fetch itself. `half_rewound`: an earlier attempt has changed the data already.
+    /// Runs `pg_rewind`, and restores any missing WAL that it cannot fetch itself. `half_rewound` means that an earlier attempt has already
+    /// changed the data.
     async fn run_rewind(&self, source: &Upstream, timelines: &[String], half_rewound: bool, cancel: &Cancel) -> Attempt {
         let settings = self.settings();
         let settings = &settings.postgresql;
         let major = self.major().await.unwrap_or_default();
-        let credentials = self.rewind_credentials(source, Deadline::after(QUESTION)).await;
+        let credentials = self.rewind_credentials(source, Deadline::after(QUERY_TIMEOUT)).await;
         let conninfo = crate::postgres::client::conninfo::ConnInfo::for_upstream(source, &credentials, &settings.database)
             .with("target_session_attrs", "read-write");
         // This comes first, because a standby's configuration puts the replication user into the password file.
         let mut restore_commands = self.restore_commands_for_rewind().await;
-        let handover = self.hand_over(conninfo, major).await;
-        tracing::info!("running pg_rewind from {}", handover.connstring);
+        let libpq = self.hand_over(conninfo, major).await;
+        tracing::info!("running pg_rewind from {}", libpq.connstring);
 
-        // Before 15 it looked for the configuration in the data directory only.
+        // Before PostgreSQL 15, `pg_rewind` looks for the configuration only in the data directory.
         let restores_itself =
             !restore_commands.is_empty() && (major >= 150_000 || (major >= 130_000 && settings.config_dir == settings.data_dir));
         let mut program = Program::new(self.program("pg_rewind"));
@@ -363,11 +365,11 @@ impl LocalPostgres {
             .args(&extra.arguments)
             .arg("-D")
             .arg(&settings.data_dir)
-            .args(["--source-server", &with_keepalives(&handover.connstring, SILENCE)])
+            .args(["--source-server", &with_keepalives(&libpq.connstring, TCP_TIMEOUT)])
             .in_english()
-            .patience(PATIENCE)
+            .patience(STALL_TIMEOUT)
             .env("PGOPTIONS", format!("{NEUTRAL_OPTIONS} -c statement_timeout=0"));
-        let program = handover.give_to(program).outliving();
+        let program = libpq.give_to(program).outliving();
         if cancel.is_cancelled() {
             return Attempt::Cancelled;
         }
@@ -378,7 +380,7 @@ impl LocalPostgres {
             if cancel.is_cancelled() {
                 return Attempt::Cancelled;
             }
-            self.put_rewind_mark(timelines).await;
+            self.write_rewind_marker(timelines).await;
             let done = match program.run(cancel, None).await {
                 Ok(done) => done,
                 Err(error) => {
@@ -400,10 +402,10 @@ impl LocalPostgres {
             tracing::info!("pg_rewind exit code={}", done.code());
             tracing::info!(" stdout={}", done.stdout);
             tracing::info!(" stderr={}", done.stderr);
-            begun |= has_begun(&done.stdout, &done.stderr, done.code() == 1);
+            begun |= may_have_begun_writing(&done.stdout, &done.stderr, done.code() == 1);
             if done.success() || !(half_rewound || begun) {
                 // Another run may follow, so the saved WAL stays.
-                self.remove_mark_with(|path| markers::Marker::Rewind.remove(path)).await;
+                self.remove_marker_with(|path| markers::Marker::Rewind.remove(path)).await;
             }
             if done.success() {
                 return Attempt::Done;
@@ -412,7 +414,7 @@ impl LocalPostgres {
                 return Attempt::Disconnected;
             }
             if !begun && is_out_of_connections(&done.stderr) {
-                return Attempt::NotAdmitted;
+                return Attempt::OutOfConnections;
             }
             let missing = missing_segment(&done.stderr).or_else(|| missing_segment(&done.stdout));
             let Some(missing) = missing.filter(|_| !restore_commands.is_empty()) else { return Attempt::Failed { begun } };
@@ -425,14 +427,14 @@ impl LocalPostgres {
     }
 }
 
-/// The timelines that lead to `current`, with their start positions. An ID alone may have been used twice.
+/// Returns the timelines that lead to `current`, with their start positions, because an ID alone may have been used twice.
 fn timelines(current: Timeline, history: &[HistoryLine]) -> Vec<String> {
     Lineage::new(current, history).timelines().iter().map(|(number, begin)| format!("{number} {begin}")).collect()
 }
 
-/// Whether `pg_rewind` may have changed something. It prints the common checkpoint, reads both directories and the local WAL, and then begins
-/// to write. `gave_up`: it exited by itself, so its last error is the reason.
-fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
+/// Whether `pg_rewind` may have changed the data directory. It prints the common checkpoint, reads both directories and the local WAL, and
+/// then begins to write. `exited_with_error` means that it exited by itself, so its last error message is the cause.
+fn may_have_begun_writing(stdout: &str, stderr: &str, exited_with_error: bool) -> bool {
     const WHILE_READING: [&str; 7] = [
         "could not fetch file list",
         "could not open directory",
@@ -443,8 +445,8 @@ fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
         "is of different type in source and target",
     ];
     let reason = stderr.lines().rfind(|line| line.starts_with("pg_rewind: error: ") || line.starts_with("pg_rewind: fatal: "));
-    let was_reading = gave_up && reason.is_some_and(|line| WHILE_READING.iter().any(|error| line.contains(error)));
-    !was_reading && [stdout, stderr].iter().any(|said| said.contains("rewinding from last common checkpoint"))
+    let was_reading = exited_with_error && reason.is_some_and(|line| WHILE_READING.iter().any(|error| line.contains(error)));
+    !was_reading && [stdout, stderr].iter().any(|output| output.contains("rewinding from last common checkpoint"))
 }
 
 fn is_out_of_connections(stderr: &str) -> bool {
@@ -465,8 +467,8 @@ fn has_lost_connection(stderr: &str) -> bool {
     ERRORS.iter().any(|error| stderr.contains(error))
 }
 
-/// The data or WAL directory whose volume is known to have less than `mebibytes` available. It blocks.
-fn lacking_space(data_dir: &Path, mebibytes: u64) -> Option<PathBuf> {
+/// Returns the data or WAL directory whose volume is known to have less than `mebibytes` available. Performs blocking I/O.
+fn directory_low_on_space(data_dir: &Path, mebibytes: u64) -> Option<PathBuf> {
     let is_full = |directory: &PathBuf| volumes::space(directory).is_some_and(|volume| volume.available >> 20 < mebibytes);
     [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(is_full)
 }
@@ -478,16 +480,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_lacks_space_only_if_that_is_known() {
+    fn low_space_is_reported_only_when_measured() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(lacking_space(directory.path(), 1), None);
-        assert_eq!(lacking_space(directory.path(), u64::MAX).as_deref(), Some(directory.path()));
-        assert_eq!(lacking_space(&directory.path().join("missing"), u64::MAX), None);
+        assert_eq!(directory_low_on_space(directory.path(), 1), None);
+        assert_eq!(directory_low_on_space(directory.path(), u64::MAX).as_deref(), Some(directory.path()));
+        assert_eq!(directory_low_on_space(&directory.path().join("missing"), u64::MAX), None);
     }
 
     #[test]
-    fn only_errors_of_the_reading_phase_show_that_nothing_was_changed() {
-        for (errors, gave_up, begun) in [
+    fn only_read_phase_errors_prove_data_unchanged() {
+        for (errors, exited_with_error, begun) in [
             ("error: could not fetch file list: ERROR:  permission denied for function pg_ls_dir", true, false),
             ("fatal: could not open directory \"d/lost+found\": Permission denied", true, false),
             ("error: could not open file \"x\": No such file\npg_rewind: fatal: could not read WAL record at 0/1", true, false),
@@ -496,17 +498,17 @@ mod tests {
             ("error: could not write file \"x\": No space left on device", true, true),
         ] {
             let stderr = format!("pg_rewind: rewinding from last common checkpoint at 0/1 on timeline 1\npg_rewind: {errors}\n");
-            assert_eq!(has_begun("", &stderr, gave_up), begun, "{errors}");
+            assert_eq!(may_have_begun_writing("", &stderr, exited_with_error), begun, "{errors}");
         }
     }
 
     #[test]
-    fn a_history_is_a_part_of_those_that_go_on_from_it() {
+    fn descendant_history_contains_ancestor_timelines() {
         let line = |timeline, lsn| HistoryLine { timeline, lsn: Lsn(lsn), reason: String::new(), timestamp: None, new_leader: None };
         let second = timelines(Timeline(2), &[line(1, 0x100)]);
         assert_eq!(second, ["1 0/0", "2 0/100"]);
         let third = timelines(Timeline(3), &[line(1, 0x100), line(2, 0x200)]);
         assert!(third.contains(&second[1]) && !second.contains(&third[2]));
-        assert!(!timelines(Timeline(2), &[line(1, 0x180)]).contains(&second[1]), "another timeline of this number");
+        assert!(!timelines(Timeline(2), &[line(1, 0x180)]).contains(&second[1]), "same ID, but a different start position");
     }
 }

@@ -25,14 +25,14 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 /// The content of a placeholder.
 const PLACEHOLDER: &str = "# Another node has used this number for a timeline that was abandoned.\n";
 
-/// An ID further ahead than this does not belong to this cluster's history.
-const MOST: u32 = 16;
+/// The maximum number of IDs to skip. An ID further ahead does not belong to this cluster's history.
+const MAX_SKIPPED: u32 = 16;
 
-/// The pause between two checks of the archiver. It doubles after each failure to archive a placeholder.
-const PAUSE: Duration = Duration::from_millis(500);
-/// These span about four and a half hours.
-const ATTEMPTS: u32 = 16;
-/// No row on a standby, or if archiving is off.
+/// The initial interval between two checks of the archiver. It doubles after each failure to archive a placeholder.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of attempts to archive the placeholders. They span about four and a half hours.
+const MAX_ATTEMPTS: u32 = 16;
+/// Reads `archive_command`. Returns no row on a standby, or if archiving is off.
 const ARCHIVE_COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') \
     WHERE pg_catalog.current_setting('archive_mode') <> 'off' AND NOT pg_catalog.pg_is_in_recovery()";
 
@@ -48,7 +48,7 @@ fn status_file(wal: &Path, timeline: u32, status: &str) -> PathBuf {
     wal.join(format!("archive_status/{}.{status}", file_name(timeline)))
 }
 
-/// The timelines that have a history file, newest first.
+/// Returns the timelines that have a history file, newest first.
 fn timelines(wal: &Path) -> io::Result<Vec<u32>> {
     let number = |entry: fs::DirEntry| u32::from_str_radix(entry.file_name().to_str()?.strip_suffix(".history")?, 16).ok();
     let mut timelines: Vec<u32> = fs::read_dir(wal)?.flatten().filter_map(number).collect();
@@ -60,12 +60,13 @@ fn is_placeholder(wal: &Path, timeline: u32) -> bool {
     fs::read(history_file(wal, timeline)).is_ok_and(|content| content == PLACEHOLDER.as_bytes())
 }
 
-/// Removes the placeholders that no timeline has come after.
+/// Removes the placeholders that are newer than every real timeline.
 fn remove_unused(wal: &Path) -> io::Result<()> {
     timelines(wal)?.into_iter().take_while(|id| is_placeholder(wal, *id)).try_for_each(|id| fs::remove_file(history_file(wal, id)))
 }
 
-/// The placeholders below the newest real timeline that are not archived, if any, and whether that timeline's history file is.
+/// Returns the unarchived placeholders below the newest real timeline, and whether that timeline's history file has been archived.
+/// Returns `None` if there are no such placeholders.
 fn unarchived(wal: &Path) -> Option<(Vec<u32>, bool)> {
     let mut used = timelines(wal).ok()?.into_iter().skip_while(|id| is_placeholder(wal, *id));
     let newest = used.next()?;
@@ -76,10 +77,10 @@ fn unarchived(wal: &Path) -> Option<(Vec<u32>, bool)> {
 /// Waits for PostgreSQL to archive its own history file, also across restarts, and then archives the placeholders.
 async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Target) {
     let mut attempts = 0;
-    while let Some(session) = session.upgrade().filter(|_| attempts < ATTEMPTS) {
+    while let Some(session) = session.upgrade().filter(|_| attempts < MAX_ATTEMPTS) {
         let wal = data_dir.join("pg_wal");
         let Some((pending, is_due)) = blocking(move || unarchived(&wal)).await else { return };
-        let pause = PAUSE * (1 << attempts);
+        let delay = POLL_INTERVAL * (1 << attempts);
         if is_due && let Ok((rows, _)) = session.query(&target, ARCHIVE_COMMAND, Deadline::after(PROGRAM)).await {
             if rows.first().and_then(|row| row.text(0)).is_none_or(str::is_empty) {
                 return;
@@ -98,18 +99,18 @@ async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Tar
             attempts += 1;
         }
         drop(session);
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
-/// Offers a placeholder to PostgreSQL's archiver. Returns whether it was archived.
+/// Submits a placeholder to PostgreSQL's archiver. Returns whether it was archived.
 async fn archive(archiver: &Archiver, timeline: u32) -> bool {
     let name = file_name(timeline);
     if archiver.offer(&name).await == Some(true) {
         tracing::info!("archived {name}, the history file of a skipped timeline ID");
         return true;
     }
-    // A later attempt withdraws it if this fails.
+    // Remove the placeholder from the archiver's queue. If the removal fails, a later attempt repeats it.
     let _ = tokio::fs::remove_file(status_file(&archiver.data_dir.join("pg_wal"), timeline, "ready")).await;
     archiver.wake().await;
     false
@@ -122,12 +123,12 @@ impl LocalPostgres {
         if taken.0 == 1 || blocking(move || file.exists()).await {
             return;
         }
-        // With `restore_command`, PostgreSQL looks for history files in the archive. Only `archive_command` gets placeholders.
+        // With `restore_command`, PostgreSQL finds history files in the archive. Placeholders are not used with `archive_library`.
         let settings = self.setting_rows(&["restore_command", "archive_library"].map(str::to_owned), deadline).await;
         if !settings.is_ok_and(|rows| rows.iter().all(|row| row.setting.is_empty())) {
             return;
         }
-        let Some(own) = self.own_timeline(deadline).await.filter(|own| *own < taken && taken.0 - own.0 <= MOST) else { return };
+        let Some(own) = self.own_timeline(deadline).await.filter(|own| *own < taken && taken.0 - own.0 <= MAX_SKIPPED) else { return };
         tracing::info!("this node is on timeline {own}, and another node has used timeline {taken}: the new timeline gets a higher number");
         let written = blocking(move || {
             let mut missing = (own.0 + 1..=taken.0).map(|timeline| history_file(&wal, timeline)).filter(|path| !path.exists());

@@ -1,7 +1,7 @@
-//! Logins to another member's server.
+//! Connects to another member's server.
 //!
-//! An application can take every connection that the rewind user may have. The connections that PostgreSQL reserves for superusers are
-//! then the only way in, so the agent falls back to that role.
+//! An application can use up every connection that is available to the rewind user. Only the connections that PostgreSQL reserves for
+//! superusers then remain, so the agent falls back to the superuser.
 
 use dcs_core::Deadline;
 
@@ -11,14 +11,14 @@ use crate::settings::Credentials;
 use crate::types::observation::Upstream;
 
 impl LocalPostgres {
-    /// The connection target for `upstream` with a user's credentials.
+    /// Returns the connection target for `upstream` with `credentials`.
     pub(crate) fn upstream_target(&self, upstream: &Upstream, credentials: &Credentials) -> Target {
         let settings = self.settings();
         let dbname = upstream.dbname.as_deref().filter(|name| !name.is_empty()).unwrap_or(&settings.postgresql.database);
         Target::new(&upstream.host, upstream.port.unwrap_or(5432), credentials, dbname)
     }
 
-    /// The connection target for the leader, as the rewind user.
+    /// Returns the connection target for the leader, as the rewind user.
     pub(crate) fn leader_target(&self, leader: &Upstream) -> Target {
         let settings = self.settings();
         self.upstream_target(leader, settings.postgresql.authentication.rewind()).writable()
@@ -34,7 +34,7 @@ impl LocalPostgres {
         Ok(self.log_in_to(member, false, SHORT_OPTIONS, deadline).await?.0)
     }
 
-    /// The credentials that `source` admits now. Without a login, those of the rewind user.
+    /// Returns the credentials with which a login to `source` currently succeeds, or those of the rewind user if the login fails.
     pub(super) async fn rewind_credentials(&self, source: &Upstream, deadline: Deadline) -> Credentials {
         match self.log_in_to(source, true, SHORT_OPTIONS, deadline).await {
             Ok((_, credentials)) => credentials,
@@ -52,7 +52,7 @@ impl LocalPostgres {
         let settings = self.settings();
         let (rewind, superuser) = (settings.postgresql.authentication.rewind(), &settings.postgresql.authentication.superuser);
         let target = Target { writable, ..self.upstream_target(upstream, rewind) };
-        let full = match Connection::open(&target, "Patroni", options, deadline).await {
+        let limit_error = match Connection::open(&target, "Patroni", options, deadline).await {
             Ok(connection) => return Ok((connection, rewind.clone())),
             Err(error) if error.is_out_of_connections() && rewind != superuser => error,
             Err(error) => return Err(error),
@@ -60,8 +60,8 @@ impl LocalPostgres {
         let target = Target { writable, ..self.upstream_target(upstream, superuser) };
         match Connection::open(&target, "Patroni", options, deadline).await {
             Ok(connection) => Ok((connection, superuser.clone())),
-            // The superuser need not have access from other hosts, so the limit is the cause to report.
-            Err(_) => Err(full),
+            // The superuser may have no access from other hosts, so report the connection limit as the cause.
+            Err(_) => Err(limit_error),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Chooses the `recovery_target_timeline` of a standby.
 //!
-//! `latest` follows a failover without a restart. But it means the newest history file in the archive, which a restore test may have left
-//! there. Only while the archive is ahead of the cluster does a standby therefore name the cluster's timeline. The next promotion gets a
-//! higher ID than that file, and the standby restarts with `latest`.
+//! `latest` follows a failover without a restart. But it selects the newest history file in the archive, which a restore test may have
+//! left there. A standby therefore pins the cluster's timeline, but only while the archive is ahead of the cluster. The next promotion
+//! gets a higher ID than that file, and the standby restarts with `latest`.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::postgres::datadir::wal;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Upstream;
 
-/// Timeout for the questions to the upstream.
-const QUESTION: Duration = Duration::from_secs(3);
-/// More history files than this in a row come from a broken `restore_command`.
-const MOST: u32 = 1024;
+/// The timeout for requests to the upstream.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of consecutive history files to look up. Only a broken `restore_command` returns more.
+const MAX_HISTORY_FILES: u32 = 1024;
 
 impl LocalPostgres {
-    /// Before a standby starts, with its configuration written. Returns whether the recovery settings have changed.
+    /// Sets the target before a standby starts, once its configuration is written. Returns whether the recovery settings have changed.
     pub(crate) async fn choose_target_timeline(&self, cancel: &Cancel) -> bool {
         let written = {
             let cached = self.cached();
@@ -44,7 +44,7 @@ impl LocalPostgres {
         if newest == own {
             return None;
         }
-        // Asked after the archive, so that a promotion in between does not look like a foreign one.
+        // Query the upstream after the archive, so that a promotion in between is not mistaken for a foreign timeline.
         let upstream = self.cached().upstream.clone();
         let theirs = match &upstream {
             Some(upstream) => self.fetch_history_files(upstream, newest).await,
@@ -62,16 +62,16 @@ impl LocalPostgres {
         Some(wanted)
     }
 
-    /// The timeline that `latest` would choose. Like PostgreSQL, this keeps the history files that it restores.
+    /// Returns the timeline that `latest` would choose. Like PostgreSQL, this keeps the history files that it restores.
     async fn newest_timeline(&self, own: Timeline, cancel: &Cancel) -> Timeline {
         let known = self.cached().recovery.as_ref().and_then(|recovery| recovery.settings.get("restore_command").cloned());
         let command = if known.is_some() { known } else { self.configured_value("restore_command").await };
         let mut newest = own;
-        for next in (1..=MOST).filter_map(|step| own.0.checked_add(step)).map(Timeline) {
+        for next in (1..=MAX_HISTORY_FILES).filter_map(|step| own.0.checked_add(step)).map(Timeline) {
             if self.read_history_file(next).await.is_none() {
                 let Some(command) = command.as_deref().filter(|command| !command.is_empty()) else { break };
                 let Ok(Some(content)) = self.fetch_from_archive(command, &next.history_file(), cancel, PROGRAM).await else { break };
-                self.keep_history_file(next, content).await;
+                self.save_history_file(next, content).await;
             }
             newest = next;
         }
@@ -81,19 +81,19 @@ impl LocalPostgres {
     /// Returns the timeline of `upstream`. Copies its history files after `newest`, which may not be archived yet: without them, `latest`
     /// would stop at a foreign timeline.
     async fn fetch_history_files(&self, upstream: &Upstream, newest: Timeline) -> Option<Timeline> {
-        let deadline = Deadline::after(QUESTION);
+        let deadline = Deadline::after(UPSTREAM_TIMEOUT);
         let (mut walsender, identity, _) = self.lineage_of(upstream, deadline).await.ok()?;
         if self.system_id(deadline).await.is_some_and(|own| own.as_str() != identity.system_id) {
             return None;
         }
         for timeline in (newest.0..identity.timeline.0).map(|id| Timeline(id + 1)) {
             let Ok(Some(text)) = walsender.history(timeline, deadline).await else { break };
-            self.keep_history_file(timeline, text.into_bytes()).await;
+            self.save_history_file(timeline, text.into_bytes()).await;
         }
         Some(identity.timeline)
     }
 
-    async fn keep_history_file(&self, timeline: Timeline, content: Vec<u8>) {
+    async fn save_history_file(&self, timeline: Timeline, content: Vec<u8>) {
         let data_dir = self.data_dir();
         if let Err(error) = blocking(move || wal::install(&data_dir, &timeline.history_file(), &content)).await {
             tracing::warn!("cannot save a history file: {error}");
@@ -108,7 +108,9 @@ impl LocalPostgres {
             return false;
         }
         let remote = match upstream.filter(|upstream| upstream.remote) {
-            Some(remote) => self.lineage_of(remote, deadline.at_most(QUESTION)).await.ok().map(|(_, identity, _)| identity.timeline),
+            Some(remote) => {
+                self.lineage_of(remote, deadline.at_most(UPSTREAM_TIMEOUT)).await.ok().map(|(_, identity, _)| identity.timeline)
+            }
             None => None,
         };
         remote.max(self.cached().cluster_timeline) > pinned
