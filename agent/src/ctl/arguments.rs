@@ -24,18 +24,18 @@ pub struct Invocation {
     pub command: Command,
 }
 
-/// Options beside those of a [`Command`], whose structs are public API and cannot grow.
+/// Additional options of a [`Command`]. Its option structs are public API and cannot gain fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extras {
-    /// `--site`
+    /// The value of `--site`.
     pub(crate) site: Option<String>,
-    /// `--dry-run`
+    /// Whether `--dry-run` was given.
     pub(crate) dry_run: bool,
-    /// `reload --wait`
+    /// Whether `reload --wait` was given.
     pub(crate) wait: bool,
 }
 
-/// Any command. [`Command`] is public API and cannot grow either.
+/// Any command, including those missing from [`Command`], which is public API and cannot gain variants.
 #[derive(Debug)]
 pub(crate) enum Job {
     Command(Command, Extras),
@@ -54,7 +54,7 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Its name on the command line.
+    /// Returns the command's name on the command line.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Command(command, _) => command.name(),
@@ -72,7 +72,7 @@ impl Job {
     }
 }
 
-/// [`Parsed`] with a [`Job`].
+/// The internal counterpart of [`Parsed`], which can hold any [`Job`].
 #[derive(Debug)]
 pub(crate) enum Request {
     Run { global: Global, is_strict: bool, job: Box<Job> },
@@ -106,7 +106,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Its name on the command line.
+    /// Returns the command's name on the command line.
     pub fn name(&self) -> &'static str {
         match self {
             Self::List(options) if options.format == Format::Topology => "topology",
@@ -140,8 +140,8 @@ impl Invocation {
     ///
     /// # Errors
     ///
-    /// [`Failure::Usage`] if it is invalid, [`Failure::NothingAsked`] if it is empty. What a [`Command`] cannot hold, such as `check` or
-    /// `--site`, is an error here; only the tool's own entry points take it.
+    /// [`Failure::Usage`] if the command line is invalid, [`Failure::NothingAsked`] if it is empty. A command or option that [`Command`]
+    /// cannot represent, such as `check` or `--site`, is an error here; only the entry points of `quoratectl` accept it.
     pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Failure> {
         match Request::parse(arguments)? {
             Request::Answer(text) => Ok(Parsed::Answer(text)),
@@ -169,7 +169,7 @@ impl Request {
             return Err(Failure::NothingAsked(definition.render_help().to_string()));
         }
         match definition.try_get_matches_from(&arguments).and_then(|matches| Typed::read(&matches)) {
-            Ok(typed) => typed.meaning(&program),
+            Ok(args) => args.meaning(&program),
             Err(error) if usage::is_answer(&error) => Ok(Self::Answer(error.to_string())),
             Err(error) => Err(usage::failure(&program, &arguments, &error)),
         }
@@ -179,15 +179,15 @@ impl Request {
 /// The action for a valid command line.
 #[derive(Debug)]
 pub enum Parsed {
-    /// Run this.
+    /// Run this command.
     Run(Box<Invocation>),
     /// Generate completions or manual pages. This needs no configuration.
     ForTheShell(ForTheShell),
-    /// Show this text.
+    /// Print this help or version text.
     Answer(String),
 }
 
-/// The invoked program name.
+/// Returns the name under which the program was invoked.
 pub fn program(first: Option<&OsString>) -> String {
     completions::called(first, "quoratectl")
 }
@@ -198,12 +198,13 @@ pub fn program(first: Option<&OsString>) -> String {
 ///
 /// A file cannot be written.
 pub fn tell_the_shell(wanted: ForTheShell, program: &str) -> Result<String, Failure> {
-    let told = wanted.run(definition(program), program, &manual::SECTIONS);
-    told.map_err(|error| Failure::error(format!("cannot write the manual pages: {error}")))
+    let output = wanted.run(definition(program), program, &manual::SECTIONS);
+    output.map_err(|error| Failure::error(format!("cannot write the manual pages: {error}")))
 }
 
-/// Handles the completion protocol of `patronictl`. `_PATRONICTL_COMPLETE=bash_source patronictl`, found in shell profiles, gets our
-/// script. The per-Tab requests of Patroni's script get empty output, which keeps help text out of the command line.
+/// Handles the completion protocol of `patronictl`. For `_PATRONICTL_COMPLETE=bash_source patronictl`, found in shell profiles, returns
+/// Quorate's completion script. For the request that Patroni's script sends on each Tab, returns empty output, which keeps help text
+/// out of the command line. Returns `None` if the variable is unset or empty.
 pub fn answer_to_a_variable(program: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Result<String, Failure>> {
     let name = format!("_{}_COMPLETE", program.replace(['-', '.'], "_")).to_uppercase();
     let wanted = variable(&name).filter(|wanted| !wanted.is_empty())?;

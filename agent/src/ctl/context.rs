@@ -25,10 +25,10 @@ use crate::control;
 pub use crate::control::session::Cluster;
 use crate::control::session::Session;
 
-/// Where clusters are found.
+/// Opens clusters in the configured store.
 #[async_trait]
 pub trait Stores: Send + Sync {
-    /// A client for one cluster, or one group of it, that never holds a lock, a lease or a session.
+    /// Returns a client for one cluster, or one of its Citus groups. The client never holds a lock, a lease or a session.
     ///
     /// # Errors
     ///
@@ -48,25 +48,25 @@ pub struct Context {
     pub console: Console,
     /// The user's clock.
     pub time: LocalTime,
-    /// The stores.
+    /// The access to the store.
     pub stores: Box<dyn Stores>,
-    /// The nodes of the embedded store, or why they are not known.
+    /// The configuration of the embedded Raft store, or the reason why it is unavailable.
     #[cfg(feature = "raft")]
     pub raft: Result<dcs_raft::Config, String>,
-    /// The agents.
+    /// The client for the agents' REST APIs.
     pub agents: Box<dyn Agents>,
-    /// The PostgreSQL servers.
+    /// The client for the PostgreSQL servers.
     pub databases: Box<dyn Databases>,
     /// Editors and pagers.
     pub programs: Programs,
 }
 
 impl Context {
-    /// The cluster's name: what was given, or the configured scope.
+    /// Returns the cluster name from `target`, or else the configured scope.
     ///
     /// # Errors
     ///
-    /// There is neither.
+    /// Neither is set.
     pub fn cluster_name(&self, target: &Target) -> Result<String, Failure> {
         let name = target.cluster.as_ref().or(self.settings.scope.as_ref());
         name.cloned().ok_or_else(|| usage::missing_cluster(&self.program, self.command))
@@ -109,7 +109,7 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// It cannot be read.
+    /// The store cannot be read.
     pub async fn load_groups(&self, cluster: &Cluster) -> Result<Groups, Failure> {
         if cluster.group.is_some() || !self.settings.citus {
             return Ok(Groups::one(cluster.group, cluster.load().await?));
@@ -138,12 +138,12 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// It publishes no address, or does not answer.
+    /// The member publishes no API address, or its agent does not respond.
     pub async fn call(&self, member: &Member, method: Method, endpoint: Option<&str>, body: Option<&Value>) -> Result<Answer, Unreachable> {
         self.agents.call(method, &agents::url(member, endpoint)?, body).await
     }
 
-    /// The operations on `cluster`, whose requests have no timeout.
+    /// Returns a session for operations on `cluster`, without an overall timeout.
     pub(crate) fn on<'a>(&'a self, cluster: &'a Cluster) -> Session<'a> {
         Session { cluster, agents: &*self.agents, limit: None }
     }
@@ -160,12 +160,12 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// It cannot be read.
+    /// The store cannot be read.
     pub async fn load(&self) -> Result<ClusterView, Failure> {
         Ok(self.view().await?)
     }
 
-    /// A view of it, as the member table wants it.
+    /// Wraps `view` as the [`Groups`] that the member table needs.
     pub fn seen(&self, view: &ClusterView) -> Groups {
         Groups::one(self.group, view.clone())
     }

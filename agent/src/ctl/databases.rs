@@ -11,13 +11,13 @@ use ha_engine::settings::Credentials;
 
 use crate::config::LocalConfig;
 
-/// How long a login may take.
-const CONNECT: Duration = Duration::from_secs(5);
+/// The timeout for connecting, logging in and checking the recovery state.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A query and its connection parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
-    /// Where it listens.
+    /// The server's address.
     pub address: &'a ConnUrl,
     /// The credentials.
     pub login: &'a Login,
@@ -38,15 +38,15 @@ pub enum Outcome {
     AnotherRole,
 }
 
-/// The servers of a cluster, as the tool reaches them.
+/// Runs queries on the PostgreSQL servers of a cluster.
 #[async_trait]
 pub trait Databases: Send + Sync {
     /// Connects and runs the query, which has no timeout.
     ///
     /// # Errors
     ///
-    /// The server cannot be reached, or refuses.
-    async fn ask(&self, question: Question<'_>) -> Result<Outcome, Refusal>;
+    /// The server is unreachable or returns an error.
+    async fn ask(&self, query: Question<'_>) -> Result<Outcome, Refusal>;
 }
 
 /// Connects to real servers.
@@ -65,8 +65,8 @@ impl Servers {
         Self { superuser, database: database.to_owned() }
     }
 
-    /// `login`, with the superuser's settings for what neither the command line nor one of libpq's variables gives.
-    fn completed(&self, login: &Login, superuser: &Credentials, variable: impl Fn(&str) -> Option<String>) -> Login {
+    /// Returns `login`, with the superuser's settings for any value that neither the command line nor a libpq variable provides.
+    fn with_superuser_defaults(&self, login: &Login, superuser: &Credentials, variable: impl Fn(&str) -> Option<String>) -> Login {
         let mut login = login.clone();
         let named_user = login.user.clone().or_else(|| variable("PGUSER"));
         if named_user.is_some() && named_user != superuser.username {
@@ -85,16 +85,24 @@ impl Servers {
     async fn connect(&self, address: &ConnUrl, login: &Login, deadline: Deadline) -> Result<Inquiry, Refusal> {
         let Some(superuser) = &self.superuser else { return Inquiry::open(address, login, deadline).await };
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let refusal = match Inquiry::open_with(address, &self.completed(login, superuser, variable), &superuser.options, deadline).await {
-            Ok(inquiry) => return Ok(inquiry),
-            Err(refusal) => refusal,
+        let error = match Inquiry::open_with(
+            address,
+            &self.with_superuser_defaults(login, superuser, variable),
+            &superuser.options,
+            deadline,
+        )
+        .await
+        {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
         };
-        // `patronictl` ignores the file's login. Its way must still work where the superuser may only log in locally.
-        Inquiry::open_with(address, login, &server_verification(superuser).await, deadline).await.map_err(|_| refusal)
+        // `patronictl` ignores the configured login. Retry without it, in case the superuser may only log in locally.
+        Inquiry::open_with(address, login, &server_verification(superuser).await, deadline).await.map_err(|_| error)
     }
 }
 
-/// The settings that verify the server, if this user can read their file. An impostor must not gain from making a login fail.
+/// Returns the superuser's TLS options that verify the server, or none if this user cannot read the root certificate file. The retry
+/// uses them, so that a spoofed server cannot avoid verification by rejecting the first login.
 async fn server_verification(superuser: &Credentials) -> BTreeMap<String, String> {
     let mut options = superuser.options.clone();
     options.retain(|keyword, _| ["sslmode", "sslrootcert"].contains(&keyword.as_str()));
@@ -108,15 +116,15 @@ async fn server_verification(superuser: &Credentials) -> BTreeMap<String, String
 
 #[async_trait]
 impl Databases for Servers {
-    async fn ask(&self, question: Question<'_>) -> Result<Outcome, Refusal> {
-        let deadline = Deadline::after(CONNECT);
-        let mut inquiry = self.connect(question.address, question.login, deadline).await?;
-        if let Some(expected) = question.in_recovery
-            && inquiry.is_in_recovery(deadline).await? != expected
+    async fn ask(&self, query: Question<'_>) -> Result<Outcome, Refusal> {
+        let deadline = Deadline::after(CONNECT_TIMEOUT);
+        let mut connection = self.connect(query.address, query.login, deadline).await?;
+        if let Some(expected) = query.in_recovery
+            && connection.is_in_recovery(deadline).await? != expected
         {
             return Ok(Outcome::AnotherRole);
         }
-        Ok(inquiry.ask(question.statements).await?.map_or(Outcome::Done, Outcome::Rows))
+        Ok(connection.ask(query.statements).await?.map_or(Outcome::Done, Outcome::Rows))
     }
 }
 
@@ -127,10 +135,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_and_variables_win_over_the_configured_superuser() {
+    fn options_and_variables_override_configured_superuser() {
         let superuser = Credentials::new("admin", "configured");
         let servers = Servers { superuser: Some(superuser.clone()), database: "postgres".to_owned() };
-        // -U and a variable that is set, then the user, password and database. `-` leaves it to libpq's rules.
+        // Each row has -U, the variable that is set, and the expected user, password and database. `-` means libpq's default.
         for (user, variable, expected) in [
             (None, "", "admin configured postgres"),
             (Some("admin"), "", "admin configured -"),
@@ -139,8 +147,8 @@ mod tests {
             (None, "PGPASSWORD", "admin - postgres"),
             (None, "PGDATABASE", "admin configured other"),
         ] {
-            let typed = Login { user: user.map(str::to_owned), ..Login::default() };
-            let login = servers.completed(&typed, &superuser, |name| (name == variable).then(|| "other".to_owned()));
+            let given = Login { user: user.map(str::to_owned), ..Login::default() };
+            let login = servers.with_superuser_defaults(&given, &superuser, |name| (name == variable).then(|| "other".to_owned()));
             let parts = [login.user.as_deref(), login.password.as_ref().map(Secret::expose), login.dbname.as_deref()];
             assert_eq!(parts.map(|part| part.unwrap_or("-")).join(" "), expected, "{user:?} {variable}");
         }

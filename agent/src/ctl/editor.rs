@@ -12,16 +12,16 @@ use tokio::process::Command;
 
 use crate::console::failure::Failure;
 
-/// Where editors and pagers are looked for.
+/// The environment variables that select and configure the editor and the pager.
 #[derive(Clone, Debug, Default)]
 pub struct Programs {
     /// `$EDITOR`.
     pub editor: Option<OsString>,
     /// `$PAGER`.
     pub pager: Option<OsString>,
-    /// Whether `$LESS` says how the pager behaves.
+    /// Whether `$LESS` is set, in which case `less` gets no options.
     pub less_is_configured: bool,
-    /// Whether `$NO_COLOR` asks for plain text.
+    /// Whether `$NO_COLOR` is set, which disables colors.
     pub no_colour: bool,
     /// `$PATH`.
     pub path: Option<OsString>,
@@ -40,7 +40,7 @@ impl Edited {
     ///
     /// # Errors
     ///
-    /// It cannot be kept.
+    /// The temporary file cannot be persisted.
     pub fn keep(self) -> Result<PathBuf, Failure> {
         let kept = self.file.keep().map_err(|error| Failure::error(format!("cannot keep the edited file: {error}")))?;
         Ok(kept.1)
@@ -48,7 +48,7 @@ impl Edited {
 }
 
 impl Programs {
-    /// Those of this process's environment.
+    /// Reads the variables from the environment of this process.
     pub fn of_this_process() -> Self {
         let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
         Self {
@@ -73,9 +73,9 @@ impl Programs {
             .map(PathBuf::from)
             .or_else(fallback)
             .ok_or_else(|| Failure::error("EDITOR environment variable is not set. editor or vi are not available"))?;
-        let trouble = |error: io::Error| Failure::error(format!("cannot access the temporary file for editing: {error}"));
-        let file = tempfile::Builder::new().prefix(name_prefix).suffix(".yaml").tempfile().map_err(trouble)?;
-        fs::write(file.path(), text).map_err(trouble)?;
+        let file_error = |error: io::Error| Failure::error(format!("cannot access the temporary file for editing: {error}"));
+        let file = tempfile::Builder::new().prefix(name_prefix).suffix(".yaml").tempfile().map_err(file_error)?;
+        fs::write(file.path(), text).map_err(file_error)?;
 
         let status = Command::new(&editor)
             .arg(file.path())
@@ -84,12 +84,12 @@ impl Programs {
             .await
             .map_err(|error| Failure::error(format!("cannot start the editor `{}`: {error}", editor.display())))?;
         if !status.success() {
-            // A signal has a negative number, as in Python.
+            // As in Python, an exit by signal is reported as the negated signal number.
             let code = status.code().unwrap_or_else(|| -std::os::unix::process::ExitStatusExt::signal(&status).unwrap_or(1));
             return Err(Failure::error(format!("Editor exited with return code {code}")));
         }
         // The editor may have replaced the file.
-        let text = fs::read_to_string(file.path()).map_err(trouble)?;
+        let text = fs::read_to_string(file.path()).map_err(file_error)?;
         Ok(Edited { text, file })
     }
 
@@ -114,14 +114,14 @@ impl Programs {
         let started = command.stdin(Stdio::piped()).kill_on_drop(true).spawn();
         let mut child = started.map_err(|error| Failure::error(format!("cannot start the pager `{}`: {error}", pager.display())))?;
         if let Some(mut input) = child.stdin.take() {
-            // A pager that was quit early does not want the rest.
+            // The write fails if the user quits the pager early, which is not an error.
             let _ = input.write_all(text.as_bytes()).await;
         }
         let _ = child.wait().await;
         Ok(())
     }
 
-    /// The executable file called `name`: a path as it is, a bare name in `$PATH`.
+    /// Finds the executable `name`. A path is used as given; a bare name is searched in `$PATH`.
     fn find(&self, name: &Path) -> Option<PathBuf> {
         let executable = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
         if name.components().count() > 1 || name.is_absolute() {
@@ -138,24 +138,24 @@ mod tests {
 
     use super::Programs;
 
-    /// A program in a directory of its own, which is the whole `$PATH` of the answer.
+    /// Writes a shell script into `directory`, and returns `Programs` with that directory as the whole `$PATH`.
     fn program(directory: &tempfile::TempDir, name: &str, script: &str) -> Programs {
         let path = directory.path().join(name);
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("the directory is writable");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the file is ours");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the test owns the file");
         Programs { path: Some(directory.path().as_os_str().to_owned()), ..Programs::default() }
     }
 
     /// Must hold: T8-6
     #[tokio::test]
-    async fn the_edited_file_is_private_and_vanishes() {
+    async fn edited_file_is_private_and_deleted_on_drop() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let programs = program(&directory, "vi", "stat -c '%a %n' \"$1\" > \"$0.saw\" && echo 'b: 2' >> \"$1\"");
-        let edited = programs.edit("a: 1\n", "demo-config-").await.expect("it was edited");
+        let edited = programs.edit("a: 1\n", "demo-config-").await.expect("the editor succeeds");
         assert_eq!(edited.text, "a: 1\nb: 2\n");
 
-        let saw = fs::read_to_string(directory.path().join("vi.saw")).expect("the editor ran");
-        let (mode, path) = saw.trim().split_once(' ').expect("mode and path");
+        let recorded = fs::read_to_string(directory.path().join("vi.saw")).expect("the editor ran");
+        let (mode, path) = recorded.trim().split_once(' ').expect("mode and path");
         assert_eq!(mode, "600");
         assert!(path.contains("/demo-config-") && path.ends_with(".yaml"), "{path}");
         drop(edited);
@@ -164,30 +164,30 @@ mod tests {
 
     /// Must hold: T8-6
     #[tokio::test]
-    async fn the_file_vanishes_with_an_editor_that_fails() {
+    async fn edited_file_is_deleted_when_editor_fails() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let programs = program(&directory, "editor", "echo \"$1\" > \"$0.saw\"; exit 3");
-        let failure = programs.edit("a: 1\n", "x-").await.map(|_| ()).expect_err("it failed");
+        let failure = programs.edit("a: 1\n", "x-").await.map(|_| ()).expect_err("the editor fails");
         assert_eq!(failure.to_string(), "Editor exited with return code 3");
-        let saw = fs::read_to_string(directory.path().join("editor.saw")).expect("the editor ran");
-        assert!(!std::path::Path::new(saw.trim()).exists());
+        let recorded = fs::read_to_string(directory.path().join("editor.saw")).expect("the editor ran");
+        assert!(!std::path::Path::new(recorded.trim()).exists());
     }
 
     #[tokio::test]
-    async fn missing_programs_are_named() {
-        let nothing = Programs::default();
-        let failure = nothing.edit("", "x-").await.map(|_| ()).expect_err("no editor");
+    async fn missing_editor_or_pager_is_reported() {
+        let programs = Programs::default();
+        let failure = programs.edit("", "x-").await.map(|_| ()).expect_err("no editor");
         assert_eq!(failure.to_string(), "EDITOR environment variable is not set. editor or vi are not available");
-        let failure = nothing.page("").await.expect_err("no pager");
+        let failure = programs.page("").await.expect_err("no pager");
         assert!(failure.to_string().starts_with("No pager could be found. Either set PAGER"), "{failure}");
     }
 
     #[tokio::test]
-    async fn less_gets_its_usual_options() {
+    async fn less_is_started_with_default_options() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let programs = program(&directory, "less", "(echo \"$@\"; cat) > \"$0.saw\"");
-        programs.page("text").await.expect("it was shown");
-        let saw = fs::read_to_string(directory.path().join("less.saw")).expect("the pager ran");
-        assert_eq!(saw, "-FRSX\ntext");
+        programs.page("text").await.expect("the pager starts");
+        let recorded = fs::read_to_string(directory.path().join("less.saw")).expect("the pager ran");
+        assert_eq!(recorded, "-FRSX\ntext");
     }
 }

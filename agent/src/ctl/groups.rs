@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use dcs_core::model::ClusterView;
 
-/// The group of the coordinator, and the only one of a cluster without Citus.
+/// The number of the Citus coordinator's group, also used for a cluster without Citus.
 pub const FIRST: u32 = 0;
 
 /// The views of a cluster's groups, by number.
 #[derive(Clone, Debug)]
 pub struct Groups {
-    /// Which part of the cluster this is.
+    /// The part of the cluster that `views` covers.
     pub part: Part,
-    /// The views.
+    /// The view of each group, by group number.
     pub views: BTreeMap<u32, ClusterView>,
 }
 
@@ -28,12 +28,12 @@ pub enum Part {
 }
 
 impl Groups {
-    /// One group, or a cluster without Citus.
+    /// Wraps the view of one Citus group, or of a cluster without Citus.
     pub fn one(group: Option<u32>, view: ClusterView) -> Self {
         Self { part: group.map_or(Part::Whole, Part::Group), views: BTreeMap::from([(group.unwrap_or(FIRST), view)]) }
     }
 
-    /// The view of the coordinator, or the only one.
+    /// Returns the coordinator's view, or the only view.
     pub fn first(&self) -> ClusterView {
         self.views.values().next().cloned().unwrap_or_default()
     }

@@ -22,16 +22,17 @@ pub(super) fn start(variables: impl Fn(&str) -> Option<String>) {
         LogLevel::Warning => LevelFilter::WARN,
         LogLevel::Error | LogLevel::Critical => LevelFilter::ERROR,
     };
-    let ours = ["agent", "dcs_consul", "dcs_core", "dcs_etcd", "dcs_kubernetes", "dcs_raft", "dcs_zookeeper", "ha_engine", "quoratectl"];
-    let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(ours.map(|crate_name| (crate_name, level)));
-    let lines = tracing_subscriber::fmt::layer().event_format(Lines(LocalTime::system())).with_writer(std::io::stderr);
-    // Keep a subscriber that the host has already installed.
+    let own_crates =
+        ["agent", "dcs_consul", "dcs_core", "dcs_etcd", "dcs_kubernetes", "dcs_raft", "dcs_zookeeper", "ha_engine", "quoratectl"];
+    let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(own_crates.map(|crate_name| (crate_name, level)));
+    let lines = tracing_subscriber::fmt::layer().event_format(LineFormat(LocalTime::system())).with_writer(std::io::stderr);
+    // Keep a subscriber that the embedding program has already installed.
     let _ = tracing_subscriber::registry().with(filter).with(lines).try_init();
 }
 
-struct Lines(LocalTime);
+struct LineFormat(LocalTime);
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for LineFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,

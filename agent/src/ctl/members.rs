@@ -10,12 +10,12 @@ use super::target::Role;
 use crate::console::failure::Failure;
 pub use crate::control::session::{leader, leader_first};
 
-/// The members of a role, group by group.
+/// Returns the members with `role` in all groups, in group order.
 pub fn of_role_anywhere(groups: &Groups, role: Role) -> Vec<Member> {
     groups.views.values().flat_map(|view| of_role(view, role)).collect()
 }
 
-/// The members of a role.
+/// Returns the members with `role`.
 pub fn of_role(view: &ClusterView, role: Role) -> Vec<Member> {
     let leader = leader(view);
     let published = leader.as_ref().and_then(|leader| leader.record.role.as_deref());
@@ -29,7 +29,7 @@ pub fn of_role(view: &ClusterView, role: Role) -> Vec<Member> {
     }
 }
 
-/// The first member with the given role or name, by default the leader.
+/// Returns the first member with the given role or name, by default the leader.
 ///
 /// # Errors
 ///
@@ -43,21 +43,21 @@ pub fn first(groups: &Groups, role: Option<Role>, name: Option<&str>) -> Result<
     Ok(candidates.into_iter().find(|member| name.is_none_or(|name| member.name == name)))
 }
 
-/// What a selection is for.
+/// The action for which members are selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Reading configuration files again.
+    /// Reloading the configuration files.
     Reload,
     /// Restarting PostgreSQL.
     Restart,
     /// Reinitializing. An empty selection never means all members.
     Reinitialize,
-    /// Dropping a scheduled restart.
+    /// Discarding a scheduled restart.
     Flush,
 }
 
 impl Action {
-    /// The word in messages.
+    /// Returns the action's verb, for messages.
     pub fn word(self) -> &'static str {
         match self {
             Self::Reload => "reload",
@@ -71,13 +71,13 @@ impl Action {
 /// The member selection from the command line.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted<'a> {
-    /// The names; none means all.
+    /// The member names; empty means all members.
     pub names: &'a [String],
-    /// The role.
+    /// The required role.
     pub role: Role,
     /// Skip all prompts.
     pub force: bool,
-    /// What it is for.
+    /// The action to perform on the members.
     pub action: Action,
 }
 
@@ -124,13 +124,13 @@ pub async fn select(context: &mut Context, cluster: &Cluster, groups: &Groups, w
 ///
 /// # Errors
 ///
-/// The answer is no.
+/// The user declines.
 pub async fn confirm(context: &mut Context, members: &[Member], force: bool, action: Action) -> Result<(), Failure> {
     let question = format!("Are you sure you want to {} members {}?", action.word(), names(members));
     if force || context.console.confirm(&question).await? { Ok(()) } else { Err(Failure::error(format!("Aborted {}", action.word()))) }
 }
 
-/// The names as shown in prompts: `a, b`.
+/// Returns the member names as shown in prompts: `a, b`.
 pub fn names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
 }

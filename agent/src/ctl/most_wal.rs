@@ -1,4 +1,4 @@
-//! Tells an operator which standby has the most WAL, and what a failover to another one would lose.
+//! Reports which standby has the most WAL, and what a failover to another standby would lose.
 
 use std::time::Duration;
 
@@ -11,15 +11,16 @@ use crate::control::agents::Agents;
 use crate::control::check::get;
 use crate::format::status_json::{Status, config_of};
 
-/// A failover request should reach the store before the lock of a frozen leader expires.
-const LOCK_HOLDER: Duration = Duration::from_secs(1);
+/// The timeout for the lock holder's status. It is short, because a failover request should reach the store before the lock of a frozen
+/// leader expires.
+const LOCK_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Comparison {
     /// The standbys that have responded, the most advanced first.
     standbys: Vec<WalExtent>,
-    /// The other members, apart from the lock holder.
-    silent: Vec<String>,
+    /// The members that have responded neither as a standby nor as a healthy primary, except the lock holder.
+    unresponsive: Vec<String>,
     /// Whether a member responds as a healthy primary or standby leader.
     has_working_leader: bool,
     /// The leader's last published position. A standby that keeps up is never behind it.
@@ -29,22 +30,29 @@ pub(super) struct Comparison {
 impl Comparison {
     pub(super) async fn of(agents: &dyn Agents, scope: &str, view: &ClusterView) -> Self {
         let (holder, others): (Vec<_>, Vec<_>) = targets(view).into_iter().partition(|member| view.leader_name() == Some(&member.name));
-        let (of_holder, responses) = tokio::join!(
-            timeout(LOCK_HOLDER, check::statuses(&holder, |url| get(agents, url))),
+        let (holder_response, responses) = tokio::join!(
+            timeout(LOCK_HOLDER_TIMEOUT, check::statuses(&holder, |url| get(agents, url))),
             check::statuses(&others, |url| get(agents, url))
         );
         let standbys = standbys_by_wal(view, &config_of(view), scope, &responses.reports());
         let is_healthy = |status: Status<'_>| status.is_running() && status.illness().is_none_or(|(level, _)| level != "failed");
-        let holder_works =
-            view.leader_name().zip(of_holder.ok()).is_some_and(|(name, answer)| answer.of(name).map(Status).is_some_and(is_healthy));
+        let holder_works = view
+            .leader_name()
+            .zip(holder_response.ok())
+            .is_some_and(|(name, response)| response.of(name).map(Status).is_some_and(is_healthy));
         let is_primary = |name| responses.of(name).map(Status).is_some_and(|status| is_healthy(status) && status.is_primary());
         let names = others.iter().map(|member| &member.name);
         let has_working_leader = holder_works || names.clone().any(is_primary);
-        let silent = names.filter(|name| !is_primary(name) && standbys.iter().all(|standby| standby.name != **name));
-        Self { silent: silent.map(ToString::to_string).collect(), standbys, has_working_leader, published: view.status.last_lsn }
+        let unresponsive = names.filter(|name| !is_primary(name) && standbys.iter().all(|standby| standby.name != **name));
+        Self {
+            unresponsive: unresponsive.map(ToString::to_string).collect(),
+            standbys,
+            has_working_leader,
+            published: view.status.last_lsn,
+        }
     }
 
-    /// What to know before choosing a candidate. A working leader sends its WAL to any standby that keeps up.
+    /// Returns advice for choosing a candidate. `None` with a working leader, which sends its WAL to any standby that keeps up.
     pub(super) fn advice(&self) -> Option<String> {
         self.summary().filter(|_| !self.has_working_leader)
     }
@@ -53,20 +61,20 @@ impl Comparison {
     fn summary(&self) -> Option<String> {
         let best = self.standbys.first()?;
         let end = best.end?;
-        let is_level = |standby: &&WalExtent| (standby.end, standby.timeline) == (best.end, best.timeline);
-        let level = Vec::from_iter(self.standbys.iter().filter(is_level).map(|standby| standby.name.as_str()));
+        let is_tied = |standby: &&WalExtent| (standby.end, standby.timeline) == (best.end, best.timeline);
+        let tied = Vec::from_iter(self.standbys.iter().filter(is_tied).map(|standby| standby.name.as_str()));
         let timeline = best.timeline.map(|timeline| format!(" on timeline {timeline}")).unwrap_or_default();
-        let verb = if level.len() > 1 { "have" } else { "has" };
-        let mut text = format!("Of the reachable standbys, {} {verb} the most WAL: up to {end}{timeline}.", level.join(" and "));
-        let withholding = self.standbys.iter().filter(|standby| standby.end.is_none()).map(|standby| standby.name.to_string());
-        let unknown = Vec::from_iter(withholding.chain(self.silent.iter().cloned()));
+        let verb = if tied.len() > 1 { "have" } else { "has" };
+        let mut text = format!("Of the reachable standbys, {} {verb} the most WAL: up to {end}{timeline}.", tied.join(" and "));
+        let without_position = self.standbys.iter().filter(|standby| standby.end.is_none()).map(|standby| standby.name.to_string());
+        let unknown = Vec::from_iter(without_position.chain(self.unresponsive.iter().cloned()));
         if !unknown.is_empty() {
             text += &format!(" These members report no position, and may have more: {}.", unknown.join(", "));
         }
         Some(text)
     }
 
-    /// What a failover to `candidate` would lose, compared with the best standby.
+    /// Returns a warning if a failover to `candidate` would lose WAL that the most advanced standby has.
     pub(super) fn loss(&self, candidate: &str) -> Option<String> {
         let best = self.standbys.first().filter(|best| best.name != candidate)?;
         let (name, end) = (&best.name, best.end?);

@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep};
 use crate::console::prompt::Console;
 use crate::control::session::Session;
 
-/// A member reports its preparation after about as long.
-const POLL: Duration = Duration::from_secs(2);
+/// The polling interval, which is about the delay after which a member reports that it is preparing to stop.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs `request`, and meanwhile prints the preparation of `member`. Also returns whether there was one.
+/// Runs `request`, and prints progress while `member` prepares to stop. Returns the result, and whether any progress was printed.
 pub(super) async fn showing<T>(
     console: &mut Console,
     session: Session<'_>,
@@ -23,12 +23,12 @@ pub(super) async fn showing<T>(
     let mut printed_at: Option<Instant> = None;
     let watch = async {
         loop {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             if printed_at.is_none_or(|at| at.elapsed() >= PRINT_INTERVAL)
-                && let Some(what) = session.preparation(member).await
+                && let Some(activity) = session.preparation(member).await
             {
                 printed_at = Some(Instant::now());
-                console.progress(&format!("{} still serves, and prepares its stop: {what}", member.name));
+                console.progress(&format!("{} still serves, and prepares its stop: {activity}", member.name));
             }
         }
     };

@@ -14,13 +14,13 @@ use futures::future::join_all;
 use crate::config::{LocalConfig, stores};
 use crate::console::failure::Failure;
 
-/// How long one node may take to answer.
-const ANSWER: Duration = Duration::from_secs(3);
+/// The default timeout for a request to one node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of discovery rounds for nodes that other nodes report.
-const ROUNDS: usize = 3;
+const DISCOVERY_ROUNDS: usize = 3;
 
-/// The nodes in the `raft` section.
+/// Returns the Raft configuration from the `raft` section.
 ///
 /// # Errors
 ///
@@ -34,21 +34,21 @@ pub fn configured(config: &LocalConfig) -> Result<Config, String> {
 #[derive(Debug)]
 pub struct RaftNodes {
     cluster: RemoteCluster,
-    named: Vec<Address>,
-    patience: Duration,
+    configured_nodes: Vec<Address>,
+    node_timeout: Duration,
 }
 
 impl RaftNodes {
-    /// Those that the configuration names, its own first. Nothing is sent yet.
+    /// Creates a client for the nodes in `config`, with `self_addr` first. Sends no request.
     pub fn new(config: &Config) -> Self {
-        let named = config.self_addr.iter().chain(&config.partners).cloned().collect();
-        Self { cluster: RemoteCluster::new(config), named, patience: ANSWER }
+        let configured_nodes = config.self_addr.iter().chain(&config.partners).cloned().collect();
+        Self { cluster: RemoteCluster::new(config), configured_nodes, node_timeout: NODE_TIMEOUT }
     }
 
     /// Sets the timeout per node.
     #[must_use]
-    pub fn with_patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn with_patience(self, node_timeout: Duration) -> Self {
+        Self { node_timeout, ..self }
     }
 
     /// Sends a request to one node.
@@ -57,11 +57,11 @@ impl RaftNodes {
     ///
     /// The node does not respond.
     pub async fn ask(&self, node: &Address, request: &Request, deadline: Deadline) -> Result<Response, String> {
-        let ask = async {
+        let send = async {
             self.cluster.prepare().await?;
-            self.cluster.request_of(node, request, deadline.at_most(self.patience)).await
+            self.cluster.request_of(node, request, deadline.at_most(self.node_timeout)).await
         };
-        ask.await.map_err(|error| match error {
+        send.await.map_err(|error| match error {
             ClusterError::NotTaken(cause) | ClusterError::NoAnswer(cause) | ClusterError::Denied(cause) => chain(&*cause),
             error @ ClusterError::Nonsense => chain(&error),
         })
@@ -70,15 +70,15 @@ impl RaftNodes {
     /// Fetches the status of the configured nodes and of the nodes that they report.
     pub async fn look(&self, deadline: Deadline) -> View {
         let mut nodes: Vec<Seen> = Vec::new();
-        let mut next = self.named.clone();
-        for _ in 0..ROUNDS {
+        let mut next = self.configured_nodes.clone();
+        for _ in 0..DISCOVERY_ROUNDS {
             nodes.extend(join_all(next.iter().map(|node| self.status_of(node, deadline))).await);
-            let peers = nodes.iter().filter_map(|seen| seen.status.as_ref().ok()).flat_map(|status| &status.peers);
-            let mut unasked: Vec<&str> = peers.filter(|peer| !peer.absent).map(|peer| peer.address.as_str()).collect();
-            unasked.sort_unstable();
-            unasked.dedup();
-            unasked.retain(|address| nodes.iter().all(|seen| seen.address != *address));
-            next = unasked.into_iter().filter_map(|address| address.parse().ok()).collect();
+            let peers = nodes.iter().filter_map(|node| node.status.as_ref().ok()).flat_map(|status| &status.peers);
+            let mut unqueried: Vec<&str> = peers.filter(|peer| !peer.absent).map(|peer| peer.address.as_str()).collect();
+            unqueried.sort_unstable();
+            unqueried.dedup();
+            unqueried.retain(|address| nodes.iter().all(|node| node.address != *address));
+            next = unqueried.into_iter().filter_map(|address| address.parse().ok()).collect();
             if next.is_empty() {
                 break;
             }
@@ -86,14 +86,14 @@ impl RaftNodes {
         View::new(nodes)
     }
 
-    /// The addresses under which `status` lists the node at `address`, which may be spelled differently. There are several
-    /// if a name resolves to several members.
+    /// Returns the addresses under which `status` lists the node at `address`, which may be spelled differently. There are several if a
+    /// host name resolves to several members.
     pub(crate) async fn listed_as<'a>(&self, status: &'a Status, address: &Address, deadline: Deadline) -> Vec<&'a str> {
-        let aliases = address.aliases_among(&members(status), deadline.at_most(self.patience)).await;
+        let aliases = address.aliases_among(&members(status), deadline.at_most(self.node_timeout)).await;
         if !aliases.is_empty() {
             return aliases;
         }
-        // A node may answer on several interfaces.
+        // A node may listen on several interfaces, so match it by node ID.
         let Ok(Response::Identity(node)) = self.ask(address, &Request::Discover, deadline).await else { return Vec::new() };
         let own = (status.role != NodeRole::Removed).then_some((status.id, &status.address));
         let listed = status.peers.iter().map(|peer| (peer.id, &peer.address)).chain(own);
@@ -123,56 +123,56 @@ pub struct Seen {
 /// The status of all nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct View {
-    /// One for each node.
+    /// The result for each node.
     pub nodes: Vec<Seen>,
 }
 
 impl View {
-    /// A node that was reached under several names counts once, under its own name if that is among them.
+    /// Keeps one entry for a node that was reached at several addresses, preferably the address that the node itself reports.
     fn new(mut nodes: Vec<Seen>) -> Self {
         let mut names = BTreeMap::new();
-        for seen in &nodes {
-            if let Ok(status) = &seen.status
-                && (status.address == seen.address || !names.contains_key(&status.id))
+        for node in &nodes {
+            if let Ok(status) = &node.status
+                && (status.address == node.address || !names.contains_key(&status.id))
             {
-                names.insert(status.id, seen.address.clone());
+                names.insert(status.id, node.address.clone());
             }
         }
-        nodes.retain(|seen| seen.status.as_ref().map_or(true, |status| names.get(&status.id) == Some(&seen.address)));
+        nodes.retain(|node| node.status.as_ref().map_or(true, |status| names.get(&status.id) == Some(&node.address)));
         Self { nodes }
     }
 
-    /// The statuses of the nodes that responded.
+    /// Returns the statuses of the nodes that responded.
     pub fn statuses(&self) -> impl Iterator<Item = &Status> {
-        self.nodes.iter().filter_map(|seen| seen.status.as_ref().ok())
+        self.nodes.iter().filter_map(|node| node.status.as_ref().ok())
     }
 
-    /// The leader's status, if there is a leader with a quorum.
+    /// Returns the leader's status, if there is a leader with a quorum.
     pub fn leader(&self) -> Option<&Status> {
         self.statuses().filter(|status| status.role == NodeRole::Leader && status.has_quorum).max_by_key(|status| status.term)
     }
 
-    /// The best-informed status: the leader's, or else that of the most advanced node.
+    /// Returns the most authoritative status: the leader's, or else that of the most advanced node.
     ///
     /// # Errors
     ///
-    /// No node answers.
+    /// No node responded.
     pub fn best(&self) -> Result<&Status, Failure> {
-        let furthest = || self.statuses().max_by_key(|status| (status.has_quorum, status.term, status.commit));
-        self.leader().or_else(furthest).ok_or_else(|| {
-            let problem = |seen: &Seen| seen.status.as_ref().err().map(|problem| format!("{}: {problem}", seen.address));
+        let most_advanced = || self.statuses().max_by_key(|status| (status.has_quorum, status.term, status.commit));
+        self.leader().or_else(most_advanced).ok_or_else(|| {
+            let problem = |node: &Seen| node.status.as_ref().err().map(|problem| format!("{}: {problem}", node.address));
             let problems: Vec<String> = self.nodes.iter().filter_map(problem).collect();
             Failure::error(format!("Cannot reach any node of the Raft cluster: {}", problems.join("; ")))
         })
     }
 
-    /// The status of the node queried at `address`.
+    /// Returns the result of the node queried at `address`.
     pub fn at(&self, address: &str) -> Option<&Seen> {
-        self.nodes.iter().find(|seen| seen.address == address)
+        self.nodes.iter().find(|node| node.address == address)
     }
 }
 
-/// The addresses of all members that a node knows of, its own among them.
+/// Returns the sorted addresses of all members in `status`, including the node's own unless it was removed.
 pub fn members(status: &Status) -> Vec<&str> {
     let own = (status.role != NodeRole::Removed).then_some(status.address.as_str());
     let mut all: Vec<&str> = own.into_iter().chain(status.peers.iter().map(|peer| peer.address.as_str())).collect();
@@ -182,6 +182,6 @@ pub fn members(status: &Status) -> Vec<&str> {
 
 /// Whether the leader lists the member at `address` as a voter. A member that is about to be replaced does not count.
 pub fn votes(leader: &Status, address: &str) -> bool {
-    let here: Vec<&PeerStatus> = leader.peers.iter().filter(|peer| peer.address == address).collect();
-    leader.address == address || (!here.is_empty() && here.iter().all(|peer| peer.voter && !peer.absent))
+    let matching: Vec<&PeerStatus> = leader.peers.iter().filter(|peer| peer.address == address).collect();
+    leader.address == address || (!matching.is_empty() && matching.iter().all(|peer| peer.voter && !peer.absent))
 }

@@ -13,7 +13,7 @@ use crate::console::failure::Failure;
 use crate::control::open;
 pub use crate::control::settings::Settings;
 
-/// Where the packaged services read their files.
+/// The configuration directory of the packaged services.
 pub(super) const INSTALLED: &str = "/etc/quorate";
 
 /// Finds and loads the configuration. The store given with `-d` replaces the configured one.
@@ -40,7 +40,7 @@ pub(super) fn load_with(
                 path.display()
             )));
         }
-        None => usual_files().into_iter().find(|path| is_readable(path)),
+        None => default_files().into_iter().find(|path| is_readable(path)),
     };
     match &path {
         Some(path) => tracing::debug!("Loading configuration from file {}", path.display()),
@@ -63,7 +63,7 @@ pub(super) fn load_with(
     read(Some(&file))
 }
 
-/// The file of the agent in `directory`, or else that of the router.
+/// Returns the path of the agent's configuration file in `directory`, or else that of the router.
 fn service_file(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     for file in ["patroni.yml", "router.yml"].map(|name| directory.join(name)) {
         match fs::File::open(&file) {
@@ -78,19 +78,19 @@ fn service_file(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     Ok(None)
 }
 
-/// The failure for a configuration that cannot be used.
+/// Converts a configuration error to a failure.
 pub fn unusable(error: &ConfigError) -> Failure {
     open::unusable(error).into()
 }
 
-/// The setting `quorate.strict`.
+/// Reads the setting `quorate.strict`, which is off by default.
 pub(super) fn is_strict(config: &LocalConfig) -> Result<bool, Failure> {
     let Some(value) = config.value("quorate.strict").filter(|value| !value.is_null()) else { return Ok(false) };
     ha_engine::settings::values::bool_word(value)
         .ok_or_else(|| Failure::error("`quorate.strict` is not a boolean; write `true` or `false`"))
 }
 
-/// The user's cache directory for this program. After `sudo`, the variables may name that of another user, which is left alone.
+/// Returns the user's cache directory for this program. `None` if another user owns it, as can happen after `sudo`.
 #[cfg(feature = "raft")]
 pub(super) fn cache_directory() -> Option<PathBuf> {
     use std::os::unix::fs::MetadataExt as _;
@@ -109,8 +109,8 @@ fn is_readable(path: &Path) -> bool {
     }
 }
 
-/// The default configuration files: that of `quoratectl`, then that of `patronictl`.
-fn usual_files() -> Vec<PathBuf> {
+/// Returns the default configuration files: that of `quoratectl`, then that of `patronictl`.
+fn default_files() -> Vec<PathBuf> {
     let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = || set("HOME");
     let directory = if cfg!(target_os = "macos") {

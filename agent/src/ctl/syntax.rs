@@ -14,18 +14,18 @@ use clap::{Arg, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcom
 use super::target::Role;
 use crate::console::completions::{self, ForTheShell};
 
-/// The command line of the tool when it is called `program`.
+/// Returns the clap definition for the program name `program`.
 pub(crate) fn definition(program: &str) -> clap::Command {
     let flush = format!("{program} flush [OPTIONS] CLUSTER_NAME [MEMBER_NAMES]... {{restart|switchover}}");
     let tool = Typed::command().bin_name(program).display_name(program).version(completions::version(program));
     with_greedy_options(tool).mut_subcommand("flush", |command| command.override_usage(flush))
 }
 
-/// As in `patronictl`, an option consumes the next argument even if it begins with a dash.
+/// Makes every option consume the next argument even if it begins with a dash, as in `patronictl`.
 fn with_greedy_options(command: clap::Command) -> clap::Command {
     let greedy = |argument: Arg| {
-        let takes_words = !argument.is_positional() && argument.get_action().takes_values();
-        if takes_words { argument.allow_hyphen_values(true) } else { argument }
+        let takes_values = !argument.is_positional() && argument.get_action().takes_values();
+        if takes_values { argument.allow_hyphen_values(true) } else { argument }
     };
     command.mut_args(greedy).mut_subcommands(with_greedy_options)
 }
@@ -64,15 +64,15 @@ pub(crate) struct Typed {
 }
 
 impl Typed {
-    /// The global options. An empty variable counts as unset. An empty option does not, or a script with a missing variable would operate
-    /// on the cluster in the default file.
+    /// Reads the parsed arguments. An empty environment variable counts as unset. An empty option does not; otherwise a script that
+    /// passes an unset shell variable would operate on the cluster in the default file.
     pub(crate) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let typed = Self::from_arg_matches(matches)?;
-        let counts = |option: &str, is_empty: bool| !is_empty || matches.value_source(option) == Some(ValueSource::CommandLine);
+        let parsed = Self::from_arg_matches(matches)?;
+        let is_set = |option: &str, is_empty: bool| !is_empty || matches.value_source(option) == Some(ValueSource::CommandLine);
         Ok(Self {
-            config_file: typed.config_file.filter(|path| counts("config_file", path.as_os_str().is_empty())),
-            dcs_url: typed.dcs_url.filter(|url| counts("dcs_url", url.is_empty())),
-            ..typed
+            config_file: parsed.config_file.filter(|path| is_set("config_file", path.as_os_str().is_empty())),
+            dcs_url: parsed.dcs_url.filter(|url| is_set("dcs_url", url.is_empty())),
+            ..parsed
         })
     }
 }

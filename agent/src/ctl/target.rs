@@ -18,11 +18,11 @@ pub struct Global {
 /// The cluster that a command works on.
 #[derive(Clone, Debug, Default)]
 pub struct Target {
-    /// Its name; the configured scope if none is given.
+    /// The cluster name; the configured scope by default.
     pub cluster: Option<String>,
     /// The Citus group, if one is given.
     pub group: Option<u32>,
-    /// Whether the configured Citus group is meant when none is given.
+    /// Whether `group` defaults to the configured Citus group.
     pub group_from_configuration: bool,
 }
 
@@ -45,7 +45,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The word on the command line.
+    /// Returns the role's name on the command line.
     pub fn word(self) -> &'static str {
         match self {
             Self::Leader => "leader",

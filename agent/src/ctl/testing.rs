@@ -1,4 +1,4 @@
-//! Test support: `quoratectl` over an in-memory store, with scripted answers and agents.
+//! Test support: runs `quoratectl` on an in-memory store, with scripted user input, agents and databases.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -31,7 +31,7 @@ use crate::console::failure::Failure;
 use crate::console::prompt::{Answers, Console};
 use crate::control::Client;
 
-/// The view of a cluster whose store holds these keys, relative to its path.
+/// Returns the view of a cluster whose store holds `keys`, which are relative to the cluster's path.
 pub(crate) fn view(keys: &[(&str, &str)]) -> ClusterView {
     let revision = Revision::new("1");
     decode_view(keys.iter().map(|(key, value)| {
@@ -64,58 +64,58 @@ pub(crate) const DEMO: [(&str, &str); 6] = [
     ),
 ];
 
-/// A tool with everything around it.
+/// A test fixture: `quoratectl` with its store, user input, agents and databases.
 pub(crate) struct Tool {
     pub(crate) settings: Settings,
     pub(crate) programs: Programs,
     name: &'static str,
     server: Arc<Server>,
     answers: Vec<Step>,
-    agents: Scripted,
+    agents: ScriptedAgents,
     databases: ScriptedDatabases,
     printed: Captured,
     #[cfg(feature = "raft")]
     pub(crate) raft: Result<dcs_raft::Config, String>,
 }
 
-/// What a command did.
+/// The result of a command.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    /// Everything on standard output.
+    /// The standard output.
     pub(crate) printed: String,
-    /// Why it failed, if it did.
+    /// The failure, if the command failed.
     pub(crate) failure: Option<Failure>,
-    /// The requests that agents got.
+    /// The requests sent to agents, each with its body.
     pub(crate) requests: Vec<String>,
 }
 
 impl Outcome {
-    /// Standard output, with standard error and the exit status below it.
+    /// Returns the standard output, followed by the standard error and the exit status.
     pub(crate) fn whole(&self) -> String {
         let report = self.failure.as_ref().and_then(Failure::report).unwrap_or_default();
         let status = self.failure.as_ref().map_or(0, Failure::exit_status);
         format!("{}\n--- stderr\n{report}--- exit {status}\n", self.printed)
     }
 
-    /// The message of the failure.
+    /// Returns the failure's message, or an empty string.
     pub(crate) fn error(&self) -> String {
         self.failure.as_ref().map(ToString::to_string).unwrap_or_default()
     }
 
-    /// What was printed after the first member table.
+    /// Returns the output after the last table.
     pub(crate) fn after_table(&self) -> &str {
-        let last_rule = self.printed.rfind("-+\n").map_or(0, |at| at + 3);
-        &self.printed[last_rule..]
+        let table_end = self.printed.rfind("-+\n").map_or(0, |at| at + 3);
+        &self.printed[table_end..]
     }
 }
 
 enum Step {
-    Say(String),
+    Input(String),
     Put(Arc<Server>, String, String),
 }
 
 impl Tool {
-    /// A tool over a store in which the cluster `demo` has these keys.
+    /// Creates a fixture whose store holds `keys` for the cluster `demo`.
     pub(crate) async fn with(keys: &[(&str, &str)]) -> Self {
         let wall = "2030-01-01T10:00:00.123456Z".parse().expect("a timestamp");
         let server = Server::new(Arc::new(TokioClock::starting_at(wall)));
@@ -125,7 +125,7 @@ impl Tool {
             name: "quoratectl",
             server,
             answers: Vec::new(),
-            agents: Scripted::default(),
+            agents: ScriptedAgents::default(),
             databases: ScriptedDatabases::default(),
             printed: Captured::default(),
             #[cfg(feature = "raft")]
@@ -137,7 +137,7 @@ impl Tool {
         tool
     }
 
-    /// The same under another name.
+    /// Sets the program name.
     pub(crate) fn called(mut self, name: &'static str) -> Self {
         self.name = name;
         self
@@ -150,9 +150,9 @@ impl Tool {
         self
     }
 
-    /// The same with these answers at the prompts; then the input ends.
+    /// Queues answers to prompts. After the last one, the input ends.
     pub(crate) fn answering(mut self, answers: &[&str]) -> Self {
-        self.answers.extend(answers.iter().map(|answer| Step::Say((*answer).to_owned())));
+        self.answers.extend(answers.iter().map(|answer| Step::Input((*answer).to_owned())));
         self
     }
 
@@ -162,44 +162,44 @@ impl Tool {
         self
     }
 
-    /// The same with an agent that answers requests such as `POST http://pg0:8008/reload`. Several answers to the same
-    /// request come one after the other; the last one stays.
+    /// Adds an agent's response to a request such as `POST http://pg0:8008/reload`. Several responses to the same request are returned in
+    /// order, and the last one repeats.
     pub(crate) fn agent(self, request: &str, status: u16, text: &str) -> Self {
-        let answer = Answer { status, text: text.to_owned() };
-        self.agents.lock().scripts.push((request.to_owned(), answer));
+        let response = Answer { status, text: text.to_owned() };
+        self.agents.lock().responses.push((request.to_owned(), response));
         self
     }
 
-    /// The same with a request that changes a key before it is answered.
+    /// Makes `request` write a key before its response is returned.
     pub(crate) fn effect(self, request: &str, key: &str, value: &str) -> Self {
         self.agents.lock().effects.push((request.to_owned(), Arc::clone(&self.server), key.to_owned(), value.to_owned()));
         self
     }
 
-    /// Delays the response to each request that contains `pattern`. A delay of hours stands for a frozen agent.
+    /// Delays the response to each request that contains `pattern`. A delay of hours simulates a frozen agent.
     pub(crate) fn slow(self, pattern: &str, delay: Duration) -> Self {
         self.agents.lock().delays.push((pattern.to_owned(), delay));
         self
     }
 
     /// Adds a server with this result. Other servers are unreachable.
-    pub(crate) fn database(mut self, host: &str, answer: Result<databases::Outcome, Refusal>) -> Self {
-        self.databases.answers.push((host.to_owned(), answer));
+    pub(crate) fn database(mut self, host: &str, result: Result<databases::Outcome, Refusal>) -> Self {
+        self.databases.results.push((host.to_owned(), result));
         self
     }
 
-    /// The logins that the servers received.
+    /// Returns the logins that the servers received.
     pub(crate) fn logins(&self) -> Vec<Login> {
         self.databases.logins.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The library's client on the same store and agents.
+    /// Returns a library client for the same store and agents.
     pub(crate) fn client(&self) -> Client {
         let dcs = self.server.dcs(ClusterPath::new(None, "demo"), MemberName::from(""), timing());
         Client::new(Cluster::new("demo", None, dcs, self.settings.clone()), Arc::new(self.agents.clone()))
     }
 
-    /// The number of requests that the store has received, excluding waits.
+    /// Returns the number of requests that the store has received, excluding waits.
     pub(crate) fn store_requests(&self) -> u64 {
         self.server.requests()
     }
@@ -213,12 +213,12 @@ impl Tool {
         Client::new(Cluster::new("demo", None, Arc::new(dcs), self.settings.clone()), Arc::new(self.agents.clone()))
     }
 
-    /// Runs a command line, without the program's name.
+    /// Runs a command line. `arguments` excludes the program name.
     pub(crate) async fn run(&mut self, arguments: &[&str]) -> Outcome {
         let line = std::iter::once(&self.name).chain(arguments).map(OsString::from);
         let (is_strict, job) = match Request::parse(line) {
             Ok(Request::Run { is_strict, job, .. }) => (is_strict, *job),
-            Ok(Request::ForTheShell(wanted)) => panic!("{wanted:?} is no command on a cluster"),
+            Ok(Request::ForTheShell(wanted)) => panic!("{wanted:?} is not a cluster command"),
             Ok(Request::Answer(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
             Err(failure) => return Outcome { printed: String::new(), failure: Some(failure), requests: Vec::new() },
         };
@@ -239,33 +239,33 @@ impl Tool {
             programs: self.programs.clone(),
         };
         let failure = execute_job(&mut context, job).await.err();
-        let requests = std::mem::take(&mut self.agents.lock().seen);
+        let requests = std::mem::take(&mut self.agents.lock().requests);
         Outcome { printed: printed.text(), failure, requests }
     }
 
-    /// What the last command has printed, even if it did not end.
+    /// Returns the output of the last command, even if it did not finish.
     pub(crate) fn printed_so_far(&self) -> String {
         self.printed.text()
     }
 
-    /// Everything in the store, as one text.
+    /// Returns a dump of all entries in the store.
     pub(crate) fn everything_stored(&self) -> String {
         format!("{:?}", self.server.entries())
     }
 
-    /// What is stored of the cluster, keys relative to its path.
+    /// Returns the cluster's stored values, with keys relative to its path.
     pub(crate) fn everything_about_the_cluster(&self) -> BTreeMap<String, String> {
         let text = |value: Vec<u8>| String::from_utf8(value).expect("values are text");
         let entries = self.server.entries().into_iter();
         entries.filter_map(|entry| Some((entry.key.strip_prefix("/service/demo/")?.to_owned(), text(entry.value)))).collect()
     }
 
-    /// A stored value, relative to the cluster's path.
+    /// Returns the value of `key`, which is relative to the cluster's path.
     pub(crate) fn stored(&self, key: &str) -> Option<String> {
         self.everything_about_the_cluster().remove(key)
     }
 
-    /// Simulates a concurrent change of a key.
+    /// Simulates a concurrent change of a key after a delay.
     pub(crate) fn put_later(&self, key: &'static str, value: &'static str, after: Duration) {
         let server = Arc::clone(&self.server);
         tokio::spawn(async move {
@@ -279,7 +279,7 @@ async fn put(server: &Arc<Server>, key: &str, value: &str) {
     let client = server.client(timing());
     let key = format!("/service/demo/{key}");
     let deadline = Deadline::after(Duration::from_secs(1));
-    client.put(&key, value.as_bytes(), Expect::Any, deadline).await.expect("the store in memory works");
+    client.put(&key, value.as_bytes(), Expect::Any, deadline).await.expect("the in-memory store accepts the write");
 }
 
 fn timing() -> Timing {
@@ -298,7 +298,7 @@ impl Stores for MemoryStores {
     }
 }
 
-/// Output that a test reads.
+/// A writer that captures output for a test.
 #[derive(Clone, Default)]
 pub(crate) struct Captured(Arc<Mutex<Vec<u8>>>);
 
@@ -318,10 +318,10 @@ impl Write for Captured {
     }
 }
 
-/// A console with these answers, followed by end of input.
+/// Returns a console whose input is `answers`, followed by end of input.
 #[cfg(feature = "raft")]
 pub(crate) fn console(printed: &Captured, answers: &[&str]) -> Console {
-    let answers = ScriptedAnswers(answers.iter().map(|answer| Step::Say((*answer).to_owned())).collect());
+    let answers = ScriptedAnswers(answers.iter().map(|answer| Step::Input((*answer).to_owned())).collect());
     Console::new(Box::new(printed.clone()), false, Box::new(answers))
 }
 
@@ -332,7 +332,7 @@ impl Answers for ScriptedAnswers {
     async fn line(&mut self) -> io::Result<Option<String>> {
         while let Some(step) = self.0.pop_front() {
             match step {
-                Step::Say(answer) => return Ok(Some(answer)),
+                Step::Input(answer) => return Ok(Some(answer)),
                 Step::Put(server, key, value) => put(&server, &key, &value).await,
             }
         }
@@ -351,39 +351,39 @@ impl Answers for ScriptedAnswers {
 
 #[derive(Clone, Default)]
 struct ScriptedDatabases {
-    answers: Vec<(String, Result<databases::Outcome, Refusal>)>,
+    results: Vec<(String, Result<databases::Outcome, Refusal>)>,
     logins: Arc<Mutex<Vec<Login>>>,
 }
 
 #[async_trait]
 impl Databases for ScriptedDatabases {
-    async fn ask(&self, question: Question<'_>) -> Result<databases::Outcome, Refusal> {
-        self.logins.lock().unwrap_or_else(PoisonError::into_inner).push(question.login.clone());
-        let answer = self.answers.iter().find(|(host, _)| *host == question.address.host).map(|(_, answer)| answer.clone());
-        answer.unwrap_or_else(|| Err(Refusal { code: None, message: "connection refused\n".to_owned() }))
+    async fn ask(&self, query: Question<'_>) -> Result<databases::Outcome, Refusal> {
+        self.logins.lock().unwrap_or_else(PoisonError::into_inner).push(query.login.clone());
+        let result = self.results.iter().find(|(host, _)| *host == query.address.host).map(|(_, result)| result.clone());
+        result.unwrap_or_else(|| Err(Refusal { code: None, message: "connection refused\n".to_owned() }))
     }
 }
 
 #[derive(Clone, Default)]
-struct Scripted(Arc<Mutex<Script>>);
+struct ScriptedAgents(Arc<Mutex<Script>>);
 
 #[derive(Default)]
 struct Script {
-    scripts: Vec<(String, Answer)>,
+    responses: Vec<(String, Answer)>,
     effects: Vec<(String, Arc<Server>, String, String)>,
     delays: Vec<(String, Duration)>,
-    seen: Vec<String>,
+    requests: Vec<String>,
     own_url: Option<String>,
 }
 
-impl Scripted {
+impl ScriptedAgents {
     fn lock(&self) -> std::sync::MutexGuard<'_, Script> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[async_trait]
-impl Agents for Scripted {
+impl Agents for ScriptedAgents {
     fn own_url(&self) -> Option<String> {
         self.lock().own_url.clone()
     }
@@ -399,12 +399,12 @@ impl Agents for Scripted {
             put(&server, &key, &value).await;
         }
         let mut script = self.lock();
-        script.seen.push(body.map_or_else(|| request.clone(), |body| format!("{request} {body}")));
-        let matching: Vec<usize> = (0..script.scripts.len()).filter(|index| script.scripts[*index].0 == request).collect();
+        script.requests.push(body.map_or_else(|| request.clone(), |body| format!("{request} {body}")));
+        let matching: Vec<usize> = (0..script.responses.len()).filter(|index| script.responses[*index].0 == request).collect();
         match matching.as_slice() {
             [] => Err(Unreachable(format!("{url}: connection refused"))),
-            [last] => Ok(script.scripts[*last].1.clone()),
-            [first, ..] => Ok(script.scripts.remove(*first).1),
+            [last] => Ok(script.responses[*last].1.clone()),
+            [first, ..] => Ok(script.responses.remove(*first).1),
         }
     }
 }

@@ -21,12 +21,12 @@ pub struct LocalTime {
 }
 
 impl LocalTime {
-    /// The given clock, read in the given zone.
+    /// Uses the given clock and time zone.
     pub fn new(clock: Arc<dyn Clock>, zone: TimeZone) -> Self {
         Self { clock, zone }
     }
 
-    /// The system's clock and zone.
+    /// Uses the system's clock and time zone.
     pub fn system() -> Self {
         Self::new(Arc::new(BootClock), TimeZone::system())
     }
@@ -39,40 +39,40 @@ impl LocalTime {
         self.clock.wall()
     }
 
-    /// Now, for lines about events: `2031-01-02 03:04:05.67890`.
+    /// Formats the current time for event lines: `2031-01-02 03:04:05.67890`.
     pub fn event(&self) -> String {
         let now = self.now();
         format!("{}.{:05}", now.strftime("%Y-%m-%d %H:%M:%S"), now.subsec_nanosecond() / 10_000)
     }
 
-    /// Now, in whole seconds: `2031-01-02 03:04:05`.
+    /// Formats the current time in whole seconds: `2031-01-02 03:04:05`.
     pub fn seconds(&self) -> String {
         self.now().strftime("%Y-%m-%d %H:%M:%S").to_string()
     }
 
-    /// Now, for log lines: `2031-01-02 03:04:05,678`.
+    /// Formats the current time for log lines: `2031-01-02 03:04:05,678`.
     pub fn log(&self) -> String {
         let now = self.now();
         format!("{},{:03}", now.strftime("%Y-%m-%d %H:%M:%S"), now.subsec_nanosecond() / 1_000_000)
     }
 
-    /// A moment of the past, in milliseconds: `2031-01-02 03:04:05.678`.
+    /// Formats `moment` with milliseconds: `2031-01-02 03:04:05.678`.
     pub fn millis(&self, moment: jiff::Timestamp) -> String {
         let moment = moment.to_zoned(self.zone.clone());
         format!("{}.{:03}", moment.strftime("%Y-%m-%d %H:%M:%S"), moment.subsec_nanosecond() / 1_000_000)
     }
 
-    /// The time that long ago; `None` if it is out of range.
+    /// Returns the time `span` before now, or `None` if it is out of range.
     pub fn ago(&self, span: Duration) -> Option<jiff::Timestamp> {
         self.clock.wall().checked_sub(span).ok()
     }
 
-    /// `time` in UTC, and its distance from now.
+    /// Formats `time` in UTC, with its distance from now.
     pub(crate) fn describe(&self, time: jiff::Timestamp) -> String {
         in_utc_with_age(time, self.clock.wall())
     }
 
-    /// One hour from now, as the example in prompts: `2031-01-02T04:04`.
+    /// Formats the time one hour from now, for the example in prompts: `2031-01-02T04:04`.
     pub fn next_hour(&self) -> String {
         let next = self.now().saturating_add(Duration::from_secs(3600));
         next.strftime("%Y-%m-%dT%H:%M").to_string()
@@ -101,7 +101,7 @@ impl LocalTime {
     }
 }
 
-/// A planned time with a blank between date and time: `2031-01-01 00:00:00+01:00`.
+/// Displays a scheduled time with a space between date and time: `2031-01-01 00:00:00+01:00`.
 pub struct Spaced(pub ScheduledTime);
 
 impl fmt::Display for Spaced {
@@ -120,9 +120,9 @@ mod tests {
     use super::{LocalTime, Spaced};
 
     #[derive(Debug)]
-    struct Fixed(&'static str);
+    struct FixedClock(&'static str);
 
-    impl Clock for Fixed {
+    impl Clock for FixedClock {
         fn now(&self) -> Moment {
             Moment::ZERO
         }
@@ -133,11 +133,11 @@ mod tests {
     }
 
     fn two_hours_east(wall: &'static str) -> LocalTime {
-        LocalTime::new(Arc::new(Fixed(wall)), TimeZone::fixed(Offset::constant(2)))
+        LocalTime::new(Arc::new(FixedClock(wall)), TimeZone::fixed(Offset::constant(2)))
     }
 
     #[test]
-    fn events_have_five_digits_and_local_time() {
+    fn timestamps_are_formatted_in_local_time() {
         let time = two_hours_east("2030-12-31T22:59:58.0123456Z");
         assert_eq!(time.event(), "2031-01-01 00:59:58.01234");
         assert_eq!(time.seconds(), "2031-01-01 00:59:58");
@@ -145,15 +145,16 @@ mod tests {
         assert_eq!(time.next_hour(), "2031-01-01T01:59");
     }
 
+    /// `now` and an empty string mean that nothing is scheduled.
     #[test]
-    fn a_time_without_offset_is_local_and_now_is_no_time() {
+    fn scheduled_time_defaults_to_local_zone() {
         let time = two_hours_east("2030-01-01T00:00:00Z");
-        for (typed, sent) in [
+        for (input, expected) in [
             ("2031-01-01T12:00", "2031-01-01T12:00:00+02:00"),
             ("2031-01-01 12:00:05+0100", "2031-01-01T12:00:05+01:00"),
             ("2031-01-01T12:00:00Z", "2031-01-01T12:00:00+00:00"),
         ] {
-            assert_eq!(time.scheduled(typed).ok().flatten().map(|time| time.to_string()).as_deref(), Some(sent));
+            assert_eq!(time.scheduled(input).ok().flatten().map(|time| time.to_string()).as_deref(), Some(expected));
         }
         assert!(matches!(time.scheduled("now"), Ok(None)));
         assert!(matches!(time.scheduled(""), Ok(None)));
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_print_their_time_with_a_blank() {
+    fn spaced_separates_date_and_time_with_space() {
         let time = two_hours_east("2030-01-01T00:00:00Z").scheduled("2031-01-01T00:00:00+01:00").ok().flatten();
         assert_eq!(time.map(|time| Spaced(time).to_string()).as_deref(), Some("2031-01-01 00:00:00+01:00"));
     }

@@ -38,11 +38,11 @@ pub(crate) fn main_with(registry: &Registry) -> ExitCode {
     let variable = |name: &str| env::var(name).ok();
     log::start(variable);
     let program = arguments::program(env::args_os().next().as_ref());
-    let ended = match arguments::answer_to_a_variable(&program, variable) {
-        Some(answer) => answer.and_then(|text| print(&text)),
-        None => do_what_was_typed(registry, &program),
+    let result = match arguments::answer_to_a_variable(&program, variable) {
+        Some(output) => output.and_then(|text| print(&text)),
+        None => parse_and_run(registry, &program),
     };
-    ExitCode::from(ended.unwrap_or_else(|failure| report(&failure)))
+    ExitCode::from(result.unwrap_or_else(|failure| report(&failure)))
 }
 
 fn print(text: &str) -> Result<u8, Failure> {
@@ -58,48 +58,48 @@ fn report(failure: &Failure) -> u8 {
     failure.exit_status()
 }
 
-/// Returns the exit status.
-fn do_what_was_typed(registry: &Registry, program: &str) -> Result<u8, Failure> {
+/// Parses the command line of this process, runs it, and returns the exit status.
+fn parse_and_run(registry: &Registry, program: &str) -> Result<u8, Failure> {
     match Request::parse(env::args_os())? {
         Request::Answer(text) => print(&text),
         Request::ForTheShell(wanted) => print(&arguments::tell_the_shell(wanted, program)?),
-        // Monitoring must not take a check that could not run for a warning.
+        // A check that cannot run exits with the critical status, so that monitoring does not mistake it for a warning.
         Request::Run { global, is_strict, job } if matches!(*job, Job::Check(_)) => {
-            Ok(run_to_end(registry, global, is_strict, *job).unwrap_or_else(|failure| report(&failure).max(check::CRITICAL)))
+            Ok(run_blocking(registry, global, is_strict, *job).unwrap_or_else(|failure| report(&failure).max(check::CRITICAL)))
         }
-        Request::Run { global, is_strict, job } => run_to_end(registry, global, is_strict, *job),
+        Request::Run { global, is_strict, job } => run_blocking(registry, global, is_strict, *job),
     }
 }
 
-fn run_to_end(registry: &Registry, global: Global, is_strict: bool, job: Job) -> Result<u8, Failure> {
+fn run_blocking(registry: &Registry, global: Global, is_strict: bool, job: Job) -> Result<u8, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::error(format!("cannot start the async runtime: {error}")))?;
-    let ended = runtime.block_on(until_interrupted(run(registry, global, is_strict, job), ignored_signals()));
+    let result = runtime.block_on(until_interrupted(run(registry, global, is_strict, job), ignored_signals()));
     // A thread may still be blocked on a prompt.
     runtime.shutdown_background();
-    ended
+    result
 }
 
-/// The mask of signals ignored at startup, as under `nohup`: bit 0 is signal 1. Empty if the system does not report it.
+/// Returns the mask of signals ignored at startup, as under `nohup`: bit 0 is signal 1. Zero if the system does not report it.
 fn ignored_signals() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// Cancels the command on an interrupt or hangup, so that it can clean up.
+/// Cancels the command on SIGINT, SIGHUP or SIGTERM, so that it can clean up. The first two have no effect if `ignored` has them.
 async fn until_interrupted(command: impl Future<Output = Result<u8, Failure>>, ignored: u64) -> Result<u8, Failure> {
-    let counts = |kind: SignalKind| ignored & (1 << (kind.as_raw_value() - 1)) == 0;
+    let is_handled = |kind: SignalKind| ignored & (1 << (kind.as_raw_value() - 1)) == 0;
     let listen = |kind| signal(kind).map_err(|error| Failure::error(format!("cannot install signal handlers: {error}")));
     let (mut interrupt, mut hangup, mut terminate) =
         (listen(SignalKind::interrupt())?, listen(SignalKind::hangup())?, listen(SignalKind::terminate())?);
-    // The losing branches own nothing but the command, whose files and children go with it.
+    // A signal drops the command's future, which deletes its temporary files and kills its child processes.
     tokio::select! {
-        ended = command => ended,
-        _ = interrupt.recv(), if counts(SignalKind::interrupt()) => Err(Failure::Aborted),
-        _ = hangup.recv(), if counts(SignalKind::hangup()) => Err(Failure::Aborted),
+        result = command => result,
+        _ = interrupt.recv(), if is_handled(SignalKind::interrupt()) => Err(Failure::Aborted),
+        _ = hangup.recv(), if is_handled(SignalKind::hangup()) => Err(Failure::Aborted),
         _ = terminate.recv() => Err(Failure::Aborted),
     }
 }
@@ -136,14 +136,14 @@ async fn run(registry: &Registry, global: Global, is_strict: bool, mut job: Job)
     }
 }
 
-/// Runs a command line for another command of this program, with strict exit statuses.
+/// Runs a `quoratectl` command line on behalf of another command of this program, with strict exit statuses.
 pub(crate) async fn run_line(config: &LocalConfig, words: &[String]) -> Result<u8, Failure> {
     let line = ["quoratectl"].into_iter().chain(words.iter().map(String::as_str)).map(std::ffi::OsString::from);
     let Request::Run { global, job, .. } = Request::parse(line)? else { return Err(Failure::error("it is not a command")) };
     run_with(config, &global, true, *job).await
 }
 
-/// Adds the remedy to the `message` of a failure that an expired certificate may have caused.
+/// Appends a renewal hint to `message` if an expired certificate may have caused the failure.
 async fn with_expiry_hint(message: String, config: &LocalConfig) -> String {
     let now = jiff::Timestamp::now().as_second();
     let own = Files::of_client(config).read().await;

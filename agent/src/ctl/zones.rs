@@ -1,4 +1,4 @@
-//! Reads the times that the user gives to a command, with the cluster's help for a time zone abbreviation.
+//! Parses times given to a command, and resolves an ambiguous time zone abbreviation with the cluster's `log_timezone`.
 
 use dcs_core::model::{ClusterView, ScheduledTime};
 use ha_engine::operation::ZonedTime;
@@ -8,7 +8,7 @@ use crate::console::failure::Failure;
 use crate::control::preflight::diagnostics;
 use crate::control::session::leader_first;
 
-/// `text`, with an offset in place of the name or the abbreviation of a zone. It reads `view` only for an ambiguous one.
+/// Returns `text` with a zone name or abbreviation replaced by its offset. Awaits `view` only for an ambiguous abbreviation.
 pub(crate) async fn with_offset(
     context: &Context,
     view: impl Future<Output = Result<ClusterView, Failure>>,
@@ -28,7 +28,7 @@ pub(crate) async fn with_offset(
     zoned.resolve(log_timezone.as_deref()).map(|time| time.to_string()).map_err(Failure::error)
 }
 
-/// Parses the time of a scheduled `action`, and shows how it was understood.
+/// Parses the time of a scheduled `action`, and prints how it was interpreted.
 pub(crate) async fn scheduled(
     context: &mut Context,
     view: &ClusterView,

@@ -42,13 +42,13 @@ impl From<TypedFormat> for Format {
 }
 
 impl Watch {
-    /// The repeat interval. As in `patronictl`, zero disables repeating and a negative value repeats immediately.
+    /// Returns the repeat interval. As in `patronictl`, zero disables repeating and a negative value repeats immediately.
     fn interval(&self) -> Option<Duration> {
-        const OFTEN: Duration = Duration::from_secs(2);
+        const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
         let chosen = self.watch.filter(|seconds| *seconds != 0.0);
         match chosen {
             Some(seconds) => Some(Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)),
-            None => self.often.then_some(OFTEN),
+            None => self.often.then_some(DEFAULT_INTERVAL),
         }
     }
 }
@@ -73,7 +73,7 @@ impl Typed {
     /// Converts the parsed arguments to a command.
     pub(in crate::ctl::arguments) fn meaning(self, program: &str) -> Result<Request, Failure> {
         let job = match self.command {
-            TypedCommand::OnClusters(command) => command.meaning(program)?,
+            TypedCommand::OnClusters(command) => command.into_job(program)?,
             TypedCommand::ForTheShell(wanted) => return Ok(Request::ForTheShell(wanted)),
         };
         let global = Global { config_file: self.config_file, dcs_url: self.dcs_url, insecure: self.insecure };
@@ -84,28 +84,28 @@ impl Typed {
 impl OnClusters {
     fn extras(&self) -> Extras {
         let site = match self {
-            Self::List(typed) => typed.site.clone(),
-            Self::Switchover(typed) => typed.site.clone(),
-            Self::Failover(typed) => typed.site.clone(),
+            Self::List(args) => args.site.clone(),
+            Self::Switchover(args) => args.site.clone(),
+            Self::Failover(args) => args.site.clone(),
             _ => None,
         };
         Extras {
             site: site.filter(|site| !site.is_empty()),
-            dry_run: matches!(self, Self::EditConfig(typed) if typed.dry_run),
-            wait: matches!(self, Self::Reload(typed) if typed.wait),
+            dry_run: matches!(self, Self::EditConfig(args) if args.dry_run),
+            wait: matches!(self, Self::Reload(args) if args.wait),
         }
     }
 
-    fn meaning(self, program: &str) -> Result<Job, Failure> {
+    fn into_job(self, program: &str) -> Result<Job, Failure> {
         let extras = self.extras();
         let command = match self {
-            Self::Backup(typed) => return Ok(typed.into_job()),
-            Self::Check(typed) => {
-                let target = typed.cluster.target_in_configured_group();
-                return Ok(Job::Check(check::Options { target, json: typed.format == "json", certificates: Vec::new() }));
+            Self::Backup(args) => return Ok(args.into_job()),
+            Self::Check(args) => {
+                let target = args.cluster.target_in_configured_group();
+                return Ok(Job::Check(check::Options { target, json: args.format == "json", certificates: Vec::new() }));
             }
-            Self::Start(typed) => return Ok(Job::Start(typed.cluster.target())),
-            Self::Stop(typed) => return Ok(Job::Stop { target: typed.cluster.target(), force: typed.force.force }),
+            Self::Start(args) => return Ok(Job::Start(args.cluster.target())),
+            Self::Stop(args) => return Ok(Job::Stop { target: args.cluster.target(), force: args.force.force }),
             Self::UpgradeAgent(TypedUpgradeAgent { cluster, members, force }) => {
                 return Ok(Job::UpgradeAgent(upgrade_agent::Options { target: cluster.target(), members, force: force.force }));
             }
@@ -118,89 +118,86 @@ impl OnClusters {
                 let request = target.map(OperationRequest::restore).or(rehearse.then(OperationRequest::rehearse));
                 return common.job(program, true, request, "'--to-time', '--to-lsn', '--to-name' or '--rehearse'");
             }
-            Self::Restart(typed) if typed.rolling => return Ok(Job::RollingRestart(typed.options())),
-            Self::DemoteCluster(typed) => Command::ClusterRole(typed.options()),
-            Self::PromoteCluster(typed) => Command::ClusterRole(cluster_role::Options {
-                target: Target { cluster: typed.cluster, ..Target::default() },
+            Self::Restart(args) if args.rolling => return Ok(Job::RollingRestart(args.options())),
+            Self::DemoteCluster(args) => Command::ClusterRole(args.options()),
+            Self::PromoteCluster(args) => Command::ClusterRole(cluster_role::Options {
+                target: Target { cluster: args.cluster, ..Target::default() },
                 change: cluster_role::Change::Promote,
-                force: typed.force.force,
+                force: args.force.force,
             }),
-            Self::List(typed) => Command::List(list::Options {
-                clusters: typed.clusters,
-                group: typed.group.group,
-                extended: typed.extended,
-                timestamp: typed.timestamp,
-                format: typed.format.format.into(),
-                every: typed.watch.interval(),
+            Self::List(args) => Command::List(list::Options {
+                clusters: args.clusters,
+                group: args.group.group,
+                extended: args.extended,
+                timestamp: args.timestamp,
+                format: args.format.format.into(),
+                every: args.watch.interval(),
             }),
-            Self::Topology(typed) => Command::List(list::Options {
-                clusters: typed.clusters,
-                group: typed.group.group,
+            Self::Topology(args) => Command::List(list::Options {
+                clusters: args.clusters,
+                group: args.group.group,
                 extended: false,
                 timestamp: false,
                 format: Format::Topology,
-                every: typed.watch.interval(),
+                every: args.watch.interval(),
             }),
-            Self::Switchover(typed) => Command::Switchover(switchover::Options {
-                target: typed.cluster.target(),
-                leader: typed.leader,
-                candidate: typed.candidate,
-                scheduled: typed.scheduled,
-                force: typed.force.force,
+            Self::Switchover(args) => Command::Switchover(switchover::Options {
+                target: args.cluster.target(),
+                leader: args.leader,
+                candidate: args.candidate,
+                scheduled: args.scheduled,
+                force: args.force.force,
             }),
-            Self::Failover(typed) => Command::Failover(failover::Options {
-                target: typed.cluster.target(),
-                candidate: typed.candidate,
-                force: typed.force.force,
-            }),
-            Self::Restart(typed) => Command::Restart(typed.options()),
-            Self::Reload(typed) => Command::Reload(reload::Options {
-                target: typed.cluster.target(),
-                members: typed.members,
-                role: typed.role,
-                force: typed.force.force,
+            Self::Failover(args) => {
+                Command::Failover(failover::Options { target: args.cluster.target(), candidate: args.candidate, force: args.force.force })
+            }
+            Self::Restart(args) => Command::Restart(args.options()),
+            Self::Reload(args) => Command::Reload(reload::Options {
+                target: args.cluster.target(),
+                members: args.members,
+                role: args.role,
+                force: args.force.force,
             }),
             #[cfg(feature = "raft")]
-            Self::Raft(typed) => return typed.job(program),
-            Self::Reinit(typed) => Command::Reinit(reinit::Options {
-                target: typed.cluster.target(),
-                members: typed.members,
-                force: typed.force.force,
-                from_leader: typed.from_leader,
-                wait: typed.wait,
+            Self::Raft(args) => return args.job(program),
+            Self::Reinit(args) => Command::Reinit(reinit::Options {
+                target: args.cluster.target(),
+                members: args.members,
+                force: args.force.force,
+                from_leader: args.from_leader,
+                wait: args.wait,
             }),
-            Self::Pause(typed) => Command::Pause(typed.options(true)),
-            Self::Resume(typed) => Command::Pause(typed.options(false)),
-            Self::History(typed) => Command::History(history::Options {
-                target: typed.cluster.target_in_configured_group(),
-                format: typed.format.format.into(),
-            }),
+            Self::Pause(args) => Command::Pause(args.options(true)),
+            Self::Resume(args) => Command::Pause(args.options(false)),
+            Self::History(args) => {
+                Command::History(history::Options { target: args.cluster.target_in_configured_group(), format: args.format.format.into() })
+            }
             Self::ShowConfig(cluster) => Command::ShowConfig(show_config::Options { target: cluster.target_in_configured_group() }),
-            Self::EditConfig(typed) => Command::EditConfig(typed.options()),
-            Self::Version(typed) => Command::Version(version::Options {
+            Self::EditConfig(args) => Command::EditConfig(args.options()),
+            Self::Version(args) => Command::Version(version::Options {
                 program: program.to_owned(),
-                cluster: typed.cluster,
-                group: typed.group.group,
-                members: typed.members,
+                cluster: args.cluster,
+                group: args.group.group,
+                members: args.members,
             }),
-            Self::Flush(typed) => Command::Flush(typed.options(program)?),
-            Self::Remove(typed) => Command::Remove(remove::Options { target: typed.cluster.target(), format: typed.format.format.into() }),
-            Self::Why(typed) => Command::Why(why::Options {
-                target: typed.cluster.target_in_configured_group(),
-                since: typed.since,
-                members: typed.member,
-                limit: typed.limit,
-                format: typed.format.format.into(),
+            Self::Flush(args) => Command::Flush(args.options(program)?),
+            Self::Remove(args) => Command::Remove(remove::Options { target: args.cluster.target(), format: args.format.format.into() }),
+            Self::Why(args) => Command::Why(why::Options {
+                target: args.cluster.target_in_configured_group(),
+                since: args.since,
+                members: args.member,
+                limit: args.limit,
+                format: args.format.format.into(),
             }),
-            Self::Query(typed) => Command::Query(typed.options()),
-            Self::Dsn(typed) => Command::Dsn(dsn::Options { target: typed.cluster.target(), role: typed.role, member: typed.member }),
+            Self::Query(args) => Command::Query(args.options()),
+            Self::Dsn(args) => Command::Dsn(dsn::Options { target: args.cluster.target(), role: args.role, member: args.member }),
         };
         Ok(Job::Command(command, extras))
     }
 }
 
 impl TypedOperation {
-    /// `required` names the options that make a `request`.
+    /// Builds the job. Without a `request` or `--abort`, returns a usage error that names the `required` options.
     fn job(self, program: &str, is_restore: bool, request: Option<OperationRequest>, required: &str) -> Result<Job, Failure> {
         let (target, is_complete) = (Target { cluster: Some(self.cluster), ..Target::default() }, request.is_some() || self.abort);
         let request = request.filter(|_| !self.abort);
@@ -274,12 +271,12 @@ impl TypedEditConfig {
 impl TypedFlush {
     fn options(self, program: &str) -> Result<flush::Options, Failure> {
         let mut members = self.members_and_target;
-        let word = members.pop().unwrap_or_default();
-        let what = flush::What::from_word(&word).ok_or_else(|| {
+        let last_argument = members.pop().unwrap_or_default();
+        let what = flush::What::from_word(&last_argument).ok_or_else(|| {
             usage::of_command(
                 program,
                 "flush",
-                format!("Invalid value for '{{restart|switchover}}': '{word}' is not one of 'restart', 'switchover'."),
+                format!("Invalid value for '{{restart|switchover}}': '{last_argument}' is not one of 'restart', 'switchover'."),
             )
         })?;
         Ok(flush::Options { target: self.cluster.target(), members, what, role: self.role, force: self.force.force })

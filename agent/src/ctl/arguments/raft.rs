@@ -31,7 +31,7 @@ impl Timeout {
 }
 
 impl TypedRaft {
-    /// Names become addresses later, when the configuration has been read.
+    /// Builds the job. Member names are resolved to addresses later, after the configuration has been read.
     pub(super) fn job(mut self, program: &str) -> Result<Job, Failure> {
         if self.nodes_mut().into_iter().any(|node| is_name(node)) {
             return Ok(Job::RaftByName(ByName::new(self)));
@@ -42,20 +42,17 @@ impl TypedRaft {
     /// Converts the parsed arguments to options.
     pub(crate) fn options(self, program: &str) -> Result<Options, Failure> {
         let address = |text: String| {
-            let wrong = |error| usage::of_command(program, "raft", format!("Invalid value for 'HOST:PORT': {error}."));
-            text.parse::<Address>().map_err(wrong)
+            let invalid = |error| usage::of_command(program, "raft", format!("Invalid value for 'HOST:PORT': {error}."));
+            text.parse::<Address>().map_err(invalid)
         };
         Ok(match self.command {
-            RaftCommand::Status(typed) => Options::Status { node: typed.node.map(address).transpose()?, shown: typed.format.shown() },
-            RaftCommand::Add(typed) => Options::Add { limit: typed.timeout.limit(), address: address(typed.node)? },
-            RaftCommand::Remove(typed) => Options::Remove { address: address(typed.node)?, force: typed.force.force },
-            RaftCommand::Replace(typed) => Options::Replace {
-                old: address(typed.old)?,
-                new: address(typed.new)?,
-                limit: typed.timeout.limit(),
-                force: typed.force.force,
-            },
-            RaftCommand::Transfer(typed) => Options::Transfer { to: typed.node.map(address).transpose()? },
+            RaftCommand::Status(args) => Options::Status { node: args.node.map(address).transpose()?, shown: args.format.shown() },
+            RaftCommand::Add(args) => Options::Add { limit: args.timeout.limit(), address: address(args.node)? },
+            RaftCommand::Remove(args) => Options::Remove { address: address(args.node)?, force: args.force.force },
+            RaftCommand::Replace(args) => {
+                Options::Replace { old: address(args.old)?, new: address(args.new)?, limit: args.timeout.limit(), force: args.force.force }
+            }
+            RaftCommand::Transfer(args) => Options::Transfer { to: args.node.map(address).transpose()? },
         })
     }
 }

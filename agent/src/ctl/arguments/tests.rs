@@ -14,7 +14,7 @@ fn parse(line: &str) -> Result<Command, Failure> {
 }
 
 #[test]
-fn options_may_stand_before_and_after_positionals() {
+fn options_may_precede_or_follow_positional_arguments() {
     for line in ["switchover --force demo --candidate a", "switchover demo --candidate a --force"] {
         let Ok(Command::Switchover(options)) = parse(line) else { panic!("{line}") };
         assert_eq!(options.target.cluster.as_deref(), Some("demo"));
@@ -23,16 +23,16 @@ fn options_may_stand_before_and_after_positionals() {
 }
 
 #[test]
-fn an_empty_option_is_not_the_same_as_none() {
+fn empty_option_differs_from_missing_option() {
     let words = ["quoratectl", "-c", "", "-d", "", "list"].map(OsString::from);
-    let Ok(Parsed::Run(invocation)) = Invocation::parse(words) else { panic!("it has a meaning") };
-    assert_eq!(invocation.global.config_file.as_deref(), Some(Path::new("")), "no such file, and not the usual one");
-    assert_eq!(invocation.global.dcs_url.as_deref(), Some(""), "what Patroni's tool makes of it, and not the configured store");
+    let Ok(Parsed::Run(invocation)) = Invocation::parse(words) else { panic!("the command line is valid") };
+    assert_eq!(invocation.global.config_file.as_deref(), Some(Path::new("")), "an empty path must not select the default file");
+    assert_eq!(invocation.global.dcs_url.as_deref(), Some(""), "as in patronictl, an empty URL overrides the configured store");
 }
 
 /// Must hold: `list -W`, `topology -W`, `topology --watch`
 #[test]
-fn watch_intervals_are_seconds_and_win_over_the_short_form() {
+fn watch_interval_is_in_seconds_and_overrides_default() {
     for (line, expected) in [
         ("list", None),
         ("list -W", Some(2_000)),
@@ -47,7 +47,7 @@ fn watch_intervals_are_seconds_and_win_over_the_short_form() {
 }
 
 #[test]
-fn the_last_word_of_flush_is_what_is_flushed() {
+fn last_flush_argument_selects_event_to_discard() {
     let Ok(Command::Flush(options)) = parse("flush demo a b restart -r replica") else { panic!("flush") };
     assert_eq!(options.members, ["a", "b"]);
     assert_eq!(options.what, crate::ctl::commands::flush::What::Restart);
@@ -55,12 +55,12 @@ fn the_last_word_of_flush_is_what_is_flushed() {
 
 /// Must hold: ctl completion
 #[test]
-fn a_profile_that_asks_patronis_tool_for_completion_gets_ours() {
-    let asked = |value: &str| {
+fn patronictl_completion_variable_returns_quorate_script() {
+    let complete = |value: &str| {
         let variable = |name: &str| (name == "_PATRONICTL_COMPLETE").then(|| value.to_owned());
-        answer_to_a_variable("patronictl", variable).map(|answer| answer.expect("a text"))
+        answer_to_a_variable("patronictl", variable).map(|output| output.expect("completion succeeds"))
     };
-    assert!(asked("bash_source").is_some_and(|script| script.contains("patronictl") && script.contains("switchover")));
-    assert_eq!(asked("bash_complete").as_deref(), Some(""), "with every Tab");
-    assert_eq!(asked(""), None);
+    assert!(complete("bash_source").is_some_and(|script| script.contains("patronictl") && script.contains("switchover")));
+    assert_eq!(complete("bash_complete").as_deref(), Some(""), "the request sent on each Tab gets empty output");
+    assert_eq!(complete(""), None);
 }

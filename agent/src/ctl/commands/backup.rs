@@ -26,10 +26,10 @@ pub(crate) async fn run(context: &mut Context, target: &Target, action: Action) 
     let Context { console, time, agents, .. } = context;
     let session = Session { cluster: &cluster, agents: &**agents, limit: None };
     match action {
-        Action::List(format) => console.write(&listed(&session.catalogue().await.map_err(failure)?, format)),
+        Action::List(format) => console.write(&render_list(&session.catalogue().await.map_err(failure)?, format)),
         Action::Expire { force } => expire(session, console, force).await,
         Action::Take => {
-            // A closed output must not end the wait.
+            // Ignore write errors, so that a closed output does not abort the wait.
             let mut print = |text: &str| drop(console.line(format!("{} {text}", time.seconds())));
             let backup = session.backup(&mut print).await.map_err(failure)?;
             console.line(format!("Success: {} took the backup in {:.1} s", backup.member, backup.duration().as_secs_f64()))
@@ -39,7 +39,7 @@ pub(crate) async fn run(context: &mut Context, target: &Target, action: Action) 
 
 async fn expire(session: Session<'_>, console: &mut Console, force: bool) -> Result<(), Failure> {
     let report = session.catalogue().await.map_err(failure)?;
-    let (expiry, days) = confirmable(&report).map_err(Failure::error)?;
+    let (expiry, days) = pending_expiry(&report).map_err(Failure::error)?;
     if expiry.outdated.is_empty() && expiry.former_days.is_none() {
         return console.line(format!("Nothing to do: a retention of {days} days needs every backup"));
     }
@@ -52,8 +52,8 @@ async fn expire(session: Session<'_>, console: &mut Console, force: bool) -> Res
         console.line("These backups and their WAL will be deleted:")?;
         console.write(&table(report.backups.iter().filter(|backup| expiry.outdated.contains(&backup.label)), Format::Pretty))?;
     }
-    if let Some(sound) = &expiry.last_sound {
-        console.line(format!("{} is the last backup without damaged pages.", sound.label))?;
+    if let Some(last_sound) = &expiry.last_sound {
+        console.line(format!("{} is the last backup without damaged pages.", last_sound.label))?;
     }
     if !force && !console.confirm("Confirm this expiry?").await? {
         return Err(Failure::error("The expiry was not confirmed: nothing was deleted"));
@@ -62,8 +62,8 @@ async fn expire(session: Session<'_>, console: &mut Console, force: bool) -> Res
     console.line(format!("Success: the retention is {days} days; backups deleted: {}", expiry.outdated.len()))
 }
 
-/// The expiry and its days, or why nothing can expire.
-fn confirmable(report: &RepositoryReport) -> Result<(&Expiry, u32), String> {
+/// Returns the pending expiry and the retention in days, or the reason why no backup can expire.
+fn pending_expiry(report: &RepositoryReport) -> Result<(&Expiry, u32), String> {
     if let Some(reason) = &report.wrong_timeline {
         return Err(format!("No backup expires while two clusters share the repository: {reason}\n\nhint: run `quoratectl check`"));
     }
@@ -72,7 +72,7 @@ fn confirmable(report: &RepositoryReport) -> Result<(&Expiry, u32), String> {
     Ok((expiry, expiry.days.ok_or_else(|| format!("The cluster has no valid retention\n\n{hint}"))?))
 }
 
-fn listed(report: &RepositoryReport, format: Format) -> String {
+fn render_list(report: &RepositoryReport, format: Format) -> String {
     match format {
         Format::Json => return format!("{}\n", json!(report)),
         Format::Yaml => return crate::config::yaml::block(&json!(report)),

@@ -15,7 +15,7 @@ use crate::ctl::context::Context;
 use crate::ctl::target::Target;
 use crate::format::python;
 
-/// How long the local agent has for its report before the command starts its own survey.
+/// How long to wait for the local agent's report before also querying the members directly.
 const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The exit status for a critical finding, and for a check that cannot run.
@@ -26,14 +26,14 @@ pub(crate) const CRITICAL: u8 = 2;
 pub(crate) struct Options {
     pub(crate) target: Target,
     pub(crate) json: bool,
-    /// Those that the tool itself uses.
+    /// The client certificates of `quoratectl` itself.
     pub(crate) certificates: Vec<Certificate>,
 }
 
 /// Prints the report, and returns the exit status.
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<u8, Failure> {
     let scope = context.cluster_name(&options.target)?;
-    let report = prefer(report_of_own_agent(context, &options.target, &scope), survey(context, &options, &scope)).await;
+    let report = prefer(report_of_own_agent(context, &options.target, &scope), build_report(context, &options, &scope)).await;
     context.console.write(&if options.json { format!("{}\n", python::json(&json!(report))) } else { text(&report) })?;
     Ok(match report.severity() {
         Severity::Info => 0,
@@ -42,7 +42,7 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<u8, F
     })
 }
 
-/// The result of `preferred`, or of `fallback`, which starts when `preferred` has failed or used up its head start.
+/// Returns the first result of `preferred` or `fallback`. The fallback starts when `preferred` fails or after `HEAD_START`.
 async fn prefer<T>(preferred: impl Future<Output = Option<T>>, fallback: impl Future<Output = T>) -> T {
     let mut preferred = pin!(preferred);
     match tokio::time::timeout(HEAD_START, &mut preferred).await {
@@ -55,7 +55,8 @@ async fn prefer<T>(preferred: impl Future<Output = Option<T>>, fallback: impl Fu
     }
 }
 
-/// Asks the local agent if it is a node of embedded Raft. It has already derived the key from `raft.password`, which is slow.
+/// Requests the report from the local agent if it is a node of embedded Raft. The agent has already derived the key from
+/// `raft.password`, which is slow.
 async fn report_of_own_agent(context: &Context, target: &Target, scope: &str) -> Option<Report> {
     if !is_raft_node(context) || context.settings.citus || target.group.is_some() {
         return None;
@@ -76,14 +77,14 @@ const fn is_raft_node(_: &Context) -> bool {
     false
 }
 
-async fn survey(context: &Context, options: &Options, scope: &str) -> Report {
+async fn build_report(context: &Context, options: &Options, scope: &str) -> Report {
     let cluster = async { context.open_one(&options.target).await.map_err(|failure| failure.to_string()) };
     let now = || context.time.instant();
     let report = check::report(&*context.agents, scope, cluster, context.settings.citus, &options.certificates, now).await;
     if report.has_read_the_store() { report } else { with_storage_errors(context, report).await }
 }
 
-/// Asks each Raft node whether it can write. That needs no majority.
+/// Adds the storage errors of the Raft nodes to `report`. Each node is queried directly, so no quorum is needed.
 #[cfg(feature = "raft")]
 async fn with_storage_errors(context: &Context, mut report: Report) -> Report {
     const TIMEOUT: Duration = Duration::from_secs(3);
@@ -106,19 +107,19 @@ fn text(report: &Report) -> String {
         let _ = writeln!(text, "{}", tolerance.summary());
     }
     if let Some(backup) = &report.last_backup {
-        let (began, seconds) = (crate::check::utc(backup.started()), backup.duration().as_secs_f64());
-        let _ = writeln!(text, "Last backup: {began} on {}, in {seconds:.1} s", backup.member);
+        let (started, seconds) = (crate::check::utc(backup.started()), backup.duration().as_secs_f64());
+        let _ = writeln!(text, "Last backup: {started} on {}, in {seconds:.1} s", backup.member);
     }
     for route in &report.routers {
         let targets = [("writes", &route.writes), ("reads", &route.reads)].into_iter().filter(|(_, members)| !members.is_empty());
-        let targets: Vec<String> = targets.map(|(what, members)| format!("{what} go to {}", members.join(", "))).collect();
+        let targets: Vec<String> = targets.map(|(traffic, members)| format!("{traffic} go to {}", members.join(", "))).collect();
         let _ = writeln!(text, "Router {}: {}", route.name, if targets.is_empty() { "no route".to_owned() } else { targets.join("; ") });
     }
     for finding in &report.findings {
         let (severity, member) = (finding.severity.as_str().to_uppercase(), finding.member.as_deref().unwrap_or("cluster"));
         let _ = write!(text, "\n{severity} {member}: {} [{}]\n  Fix: {}\n", one_line(&finding.cause), finding.code, one_line(&finding.fix));
     }
-    // Names and errors come from other machines.
+    // Strip control characters, because names and errors come from other machines.
     text.replace(|character: char| character.is_control() && character != '\n', " ")
 }
 
@@ -133,8 +134,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_agent_delays_the_survey_by_its_head_start_at_most() {
-        // The agent's delay and result, then the winner and its time. The survey takes 5 s.
+    async fn slow_agent_delays_fallback_by_at_most_head_start() {
+        // Each row has the agent's delay and result, then the expected source and elapsed seconds. The fallback (`survey`) takes 5 s.
         for (delay, result, expected) in [
             (0, Some("agent"), ("agent", 0)),
             (0, None, ("survey", 5)),
@@ -142,7 +143,7 @@ mod tests {
             (4, None, ("survey", 6)),
             (600, Some("agent"), ("survey", 6)),
         ] {
-            let began = Instant::now();
+            let started = Instant::now();
             let agent = async {
                 sleep(Duration::from_secs(delay)).await;
                 result
@@ -151,13 +152,14 @@ mod tests {
                 sleep(Duration::from_secs(5)).await;
                 "survey"
             };
-            assert_eq!((prefer(agent, survey).await, began.elapsed().as_secs()), expected, "{delay} {result:?}");
+            assert_eq!((prefer(agent, survey).await, started.elapsed().as_secs()), expected, "{delay} {result:?}");
         }
     }
 
+    /// The report must be for this cluster, and the agent must have read the store. Otherwise the command builds its own report.
     #[cfg(feature = "raft")]
     #[tokio::test(start_paused = true)]
-    async fn only_a_raft_nodes_complete_report_on_this_cluster_replaces_the_survey() {
+    async fn agent_report_is_used_only_if_complete_and_from_raft_node() {
         use crate::ctl::testing::{DEMO, Tool};
 
         let report = |scope: &str, member: Option<&str>| {
@@ -171,7 +173,7 @@ mod tests {
             (&client, report("demo", Some("pg1")), false),
             (&node, report("other", Some("pg1")), false),
             (&node, report("demo", None), false),
-            // Patroni and older agents take the path for a health check.
+            // Patroni and older agents treat the path as a health check.
             (&node, json!({"state": "running"}).to_string(), false),
         ] {
             let mut tool = Tool::with(&DEMO).await.on_node("pg0").agent("GET http://pg0:8008/check?fresh=true", 200, &body);

@@ -14,7 +14,7 @@ use crate::ctl::target::Target;
 use crate::format::python;
 
 /// The interval for polling the store.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The published state of a server that accepts connections.
 const RUNNING: &str = "running";
 
@@ -23,36 +23,36 @@ const RUNNING: &str = "running";
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// What it becomes.
+    /// The demotion or promotion to perform.
     pub change: Change,
     /// Skip all prompts.
     pub force: bool,
 }
 
-/// What a cluster becomes.
+/// A change of the cluster's role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A standby cluster that follows this remote server.
+    /// Become a standby cluster that follows this remote server.
     Demote(Remote),
-    /// A standalone cluster.
+    /// Become a standalone cluster.
     Promote,
 }
 
-/// Where the other cluster is.
+/// The remote server that a standby cluster follows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remote {
-    /// Its host, or several with commas.
+    /// The host, or a comma-separated list of hosts.
     pub host: Option<String>,
-    /// Its port.
+    /// The port.
     pub port: Option<u16>,
-    /// The command that fetches its WAL from an archive.
+    /// The command that fetches the remote server's WAL from an archive.
     pub restore_command: Option<String>,
-    /// The slot on it.
+    /// The replication slot on the remote server.
     pub primary_slot_name: Option<String>,
 }
 
 impl Remote {
-    /// The section for the dynamic configuration; `None` if no source is given.
+    /// Returns the `standby_cluster` section of the dynamic configuration, or `None` without a host, port or restore command.
     fn section(&self) -> Option<Value> {
         let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty()).map(Value::from);
         let given = [
@@ -67,12 +67,12 @@ impl Remote {
 }
 
 impl Change {
-    /// `demot` or `promot`, for building messages.
+    /// Returns the word stem for messages: `demot` or `promot`.
     fn stem(&self) -> &'static str {
         if matches!(self, Self::Demote(_)) { "demot" } else { "promot" }
     }
 
-    /// What the leader becomes.
+    /// Returns the leader's role after the change.
     fn role(&self) -> Role {
         if matches!(self, Self::Demote(_)) { Role::StandbyLeader } else { Role::Primary }
     }
@@ -108,15 +108,15 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     }
     let failed = |reason: String| Failure::error(format!("Failed to {stem}e {name} cluster: {reason}"));
     match context.call(&leader, Method::PATCH, Some("config"), Some(&json!({ "standby_cluster": section }))).await {
-        Ok(answer) if answer.status == 200 => {}
-        Ok(answer) => return Err(failed(format!("/config PATCH status code={}, ({})", answer.status, answer.text))),
+        Ok(response) if response.status == 200 => {}
+        Ok(response) => return Err(failed(format!("/config PATCH status code={}, ({})", response.status, response.text))),
         Err(reason) => return Err(failed(reason.to_string())),
     }
     wait(context, &cluster, &change, &leader.name).await?;
     show(context, &target).await
 }
 
-/// Prints the member table, with Citus that of all groups.
+/// Prints the member table. With Citus, it includes all groups.
 async fn show(context: &mut Context, target: &Target) -> Result<(), Failure> {
     let whole = context.open(target).await?;
     let groups = context.load_groups(&whole).await?;
@@ -124,15 +124,15 @@ async fn show(context: &mut Context, target: &Target) -> Result<(), Failure> {
 }
 
 /// Prints progress until the change is complete.
-async fn wait(context: &mut Context, cluster: &Cluster, change: &Change, former: &MemberName) -> Result<(), Failure> {
+async fn wait(context: &mut Context, cluster: &Cluster, change: &Change, former_leader: &MemberName) -> Result<(), Failure> {
     loop {
         let view = cluster.load().await?;
         let now = context.time.seconds();
-        if is_done(&view, change, former) {
+        if is_done(&view, change, former_leader) {
             return context.console.line(format!("{now} cluster is successfully {}ed", change.stem()));
         }
-        context.console.line(format!("{now} {}", progress(&view, change, former)))?;
-        sleep(POLL).await;
+        context.console.line(format!("{now} {}", progress(&view, change, former_leader)))?;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -140,14 +140,14 @@ fn record<'v>(view: &'v ClusterView, name: &MemberName) -> Option<&'v MemberReco
     view.member(name).map(|member| &member.record)
 }
 
-fn is_done(view: &ClusterView, change: &Change, former: &MemberName) -> bool {
-    let runs = |record: Option<&MemberRecord>| record.and_then(|record| record.state.as_deref()) == Some(RUNNING);
+fn is_done(view: &ClusterView, change: &Change, former_leader: &MemberName) -> bool {
+    let is_running = |record: Option<&MemberRecord>| record.and_then(|record| record.state.as_deref()) == Some(RUNNING);
     let leader = view.leader_name().and_then(|name| record(view, name));
-    let is_what_it_should_be = leader.and_then(|leader| leader.role.as_deref()) == Some(change.role().as_str()) && runs(leader);
-    is_what_it_should_be && (*change == Change::Promote || runs(record(view, former)))
+    let has_new_role = leader.and_then(|leader| leader.role.as_deref()) == Some(change.role().as_str()) && is_running(leader);
+    has_new_role && (*change == Change::Promote || is_running(record(view, former_leader)))
 }
 
-fn progress(view: &ClusterView, change: &Change, former: &MemberName) -> String {
+fn progress(view: &ClusterView, change: &Change, former_leader: &MemberName) -> String {
     let leader = view.leader_name().and_then(|name| record(view, name));
     let shown = |text: Option<&String>| text.map_or("None", String::as_str).to_owned();
     let mut line = format!(
@@ -156,8 +156,8 @@ fn progress(view: &ClusterView, change: &Change, former: &MemberName) -> String 
         shown(leader.and_then(|leader| leader.role.as_ref())),
         shown(leader.and_then(|leader| leader.state.as_ref())),
     );
-    let moved = view.leader_name().is_some_and(|name| name != former);
-    let state = record(view, former).and_then(|record| record.state.as_deref()).filter(|state| !state.is_empty());
+    let moved = view.leader_name().is_some_and(|name| name != former_leader);
+    let state = record(view, former_leader).and_then(|record| record.state.as_deref()).filter(|state| !state.is_empty());
     if let Some(state) = state.filter(|_| moved && *change != Change::Promote) {
         line.push_str(&format!(", previous leader state: {}", python::quoted(state)));
     }

@@ -12,9 +12,9 @@ use crate::ctl::target::{Role, Target};
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// Any member of this role.
+    /// Select the first member with this role.
     pub role: Option<Role>,
-    /// This member.
+    /// Select the member with this name.
     pub member: Option<String>,
 }
 
@@ -28,6 +28,6 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let found = members::first(&groups, options.role, options.member.as_deref())?;
     let address = found.and_then(|member| ConnUrl::parse(member.record.conn_url.as_deref()?));
     let address = address.ok_or_else(|| Failure::error("Can not find a suitable member"))?;
-    // As in the member table.
+    // The host is in lower case, as in the member table.
     context.console.line(format!("host={} port={}", address.host.to_lowercase(), address.port))
 }

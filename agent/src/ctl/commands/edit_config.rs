@@ -29,32 +29,32 @@ pub struct Options {
     pub quiet: bool,
     /// Skip all prompts.
     pub force: bool,
-    /// The changes; the editor if there are none.
+    /// The changes. If there are none, the editor is opened.
     pub requested: Requested,
 }
 
 /// Changes given on the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Requested {
-    /// The new configuration.
+    /// The document that replaces the configuration (`--replace`).
     pub replace: Option<Input>,
-    /// What is merged into it.
+    /// The document to merge into the configuration (`--apply`).
     pub apply: Option<Input>,
-    /// `KEY=VALUE` each; PostgreSQL's parameters have their prefix already.
+    /// The `KEY=VALUE` assignments. PostgreSQL parameters already have the prefix `postgresql.parameters.`.
     pub assignments: Vec<String>,
 }
 
-/// Where a document comes from.
+/// The source of a document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The rest of standard input.
     Standard,
-    /// This file.
+    /// The file with this name.
     File(String),
 }
 
 impl Input {
-    /// What was typed: a file name, or `-`.
+    /// Parses a file argument, where `-` means standard input.
     pub fn named(name: String) -> Self {
         if name == "-" { Self::Standard } else { Self::File(name) }
     }
@@ -70,7 +70,7 @@ impl Input {
 }
 
 impl Requested {
-    fn is_nothing(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.replace.is_none() && self.apply.is_none() && self.assignments.is_empty()
     }
 
@@ -111,7 +111,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     let Config { document: data, revision } = context.on(&cluster).config().await?;
     let before = document(&data);
 
-    let (after, changed) = if options.requested.is_nothing() {
+    let (after, changed) = if options.requested.is_empty() {
         edit(context, &data, &cluster.name).await?
     } else {
         let changed = options.requested.apply_to(context, &data).await?;
@@ -129,7 +129,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     if !options.quiet {
         show(context, &diff::unified(&before, &after)).await?;
     }
-    // `patronictl` needs only the store for this command, so the change goes ahead.
+    // `patronictl` needs only the store for this command, so a failed trial on PostgreSQL does not block the change.
     if let Some(error) = &found.trial_error {
         tracing::warn!("PostgreSQL has not tried the change: {error}");
     }
@@ -151,7 +151,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     }
     context.on(&cluster).replace_config(&Config { document: data, revision }, changed).await?;
     context.console.line("Configuration changed")?;
-    // A `restart --pending` may follow at once. As with `patronictl`, Patroni's members are not awaited.
+    // Wait for the agents to apply the change, as `restart --pending` may follow. Like `patronictl`, do not wait for Patroni members.
     if !found.tried_by.is_empty()
         && let Err(error) = context.on(&cluster).await_config(&found.tried_by, OtherAgents::Ignore).await
     {
@@ -184,7 +184,7 @@ fn document(data: &Map<String, Value>) -> String {
     yaml::block(&Value::Object(data.clone()))
 }
 
-/// Opens the text in the editor. An invalid result is kept in its file.
+/// Opens the configuration in the editor. If the result is invalid, its file is kept and named in the error.
 async fn edit(context: &Context, before: &Map<String, Value>, cluster: &str) -> Result<(String, Map<String, Value>), Failure> {
     let prefix = format!("{}-config-", cluster.replace('/', "_"));
     let edited = context.programs.edit(&document(before), &prefix).await?;

@@ -3,19 +3,19 @@
 use dcs_core::model::{FailoverKey, FailoverRequest};
 use http::Method;
 
-use super::Unanswered;
+use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::target::{Role, Target};
 
-/// What to discard.
+/// The kind of scheduled event to discard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum What {
-    /// Restarts of members.
+    /// The scheduled restarts of members.
     #[default]
     Restart,
-    /// The switchover of the cluster.
+    /// The cluster's scheduled switchover.
     Switchover,
 }
 
@@ -35,9 +35,9 @@ impl What {
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The members; all if there are none.
+    /// The member names; empty means all members.
     pub members: Vec<String>,
-    /// What to discard.
+    /// The kind of scheduled event to discard.
     pub what: What,
     /// Only members of this role.
     pub role: Role,
@@ -52,12 +52,12 @@ pub struct Options {
 /// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     match options.what {
-        What::Restart => restarts(context, &options).await,
+        What::Restart => flush_restarts(context, &options).await,
         What::Switchover => flush_switchover(context, &options.target).await,
     }
 }
 
-async fn restarts(context: &mut Context, options: &Options) -> Result<(), Failure> {
+async fn flush_restarts(context: &mut Context, options: &Options) -> Result<(), Failure> {
     const ACTION: &str = "flush scheduled restart";
     let wanted = Wanted { names: &options.members, role: options.role, force: options.force, action: Action::Flush };
     let cluster = context.open(&options.target).await?;
@@ -65,27 +65,27 @@ async fn restarts(context: &mut Context, options: &Options) -> Result<(), Failur
     let chosen = members::select(context, &cluster, &groups, wanted).await?;
     members::confirm(context, &chosen, options.force, Action::Flush).await?;
 
-    let mut unanswered = Unanswered::default();
+    let mut failures = MemberFailures::default();
     for member in chosen {
         let name = member.name.as_str();
         let line = if member.record.scheduled_restart.is_none() {
             format!("No scheduled restart for member {name}")
         } else {
             match context.call(&member, Method::DELETE, Some("restart"), None).await {
-                Ok(answer) if answer.status < 400 => format!("Success: {ACTION} for member {name}"),
-                Ok(answer) => {
-                    unanswered.report(context, ACTION, name, &answer.into())?;
+                Ok(response) if response.status < 400 => format!("Success: {ACTION} for member {name}"),
+                Ok(response) => {
+                    failures.report(context, ACTION, name, &response.into())?;
                     continue;
                 }
                 Err(reason) => {
-                    unanswered.tell(context, ACTION, name, &reason)?;
+                    failures.fail(context, ACTION, name, &reason)?;
                     continue;
                 }
             }
         };
         context.console.line(line)?;
     }
-    unanswered.outcome()
+    failures.outcome()
 }
 
 async fn flush_switchover(context: &mut Context, target: &Target) -> Result<(), Failure> {
@@ -97,10 +97,10 @@ async fn flush_switchover(context: &mut Context, target: &Target) -> Result<(), 
     };
     for member in members::leader_first(&view) {
         match context.call(&member, Method::DELETE, Some("switchover"), None).await {
-            Ok(answer) if answer.status == 200 => return context.console.line(format!("Success: {}", answer.text)),
-            Ok(answer) if answer.status == 404 => return context.console.refusal(format!("Failed: {}", answer.text)),
-            Ok(answer) => {
-                context.console.line(format!("Failed: member={}, status_code={}, ({})", member.name, answer.status, answer.text))?
+            Ok(response) if response.status == 200 => return context.console.line(format!("Success: {}", response.text)),
+            Ok(response) if response.status == 404 => return context.console.refusal(format!("Failed: {}", response.text)),
+            Ok(response) => {
+                context.console.line(format!("Failed: member={}, status_code={}, ({})", member.name, response.status, response.text))?
             }
             Err(reason) => {
                 tracing::warn!("{reason}");
@@ -111,8 +111,8 @@ async fn flush_switchover(context: &mut Context, target: &Target) -> Result<(), 
     tracing::warn!("Failing over to DCS");
     let now = context.time.event();
     context.console.line(format!("{now} Could not find any accessible member of cluster {}", cluster.name))?;
-    let nothing = FailoverRequest::default();
-    let written = cluster.dcs.set_failover(&nothing, Some(revision), cluster.deadline()).await;
+    let empty_request = FailoverRequest::default();
+    let written = cluster.dcs.set_failover(&empty_request, Some(revision), cluster.deadline()).await;
     match written.map_err(|error| cluster.unusable(&error))? {
         dcs_core::Write::Applied(_) => Ok(()),
         dcs_core::Write::Refused => Err(Failure::error("The scheduled switchover was changed in the meantime")),

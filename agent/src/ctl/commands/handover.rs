@@ -19,9 +19,9 @@ use crate::ctl::target::Target;
 use crate::ctl::zones;
 use crate::format::python;
 
-/// How long a strict run waits for a stored request, in addition to `ttl`.
+/// How long strict mode waits, in addition to `ttl`, for the result of a request that was written to the store.
 const PROMOTION_ALLOWANCE: Duration = Duration::from_secs(60);
-/// Part of the response when another member than the candidate has taken over.
+/// The text in an agent's response that marks a takeover by a member other than the candidate.
 const INSTEAD_OF: &str = "\" instead of \"";
 
 /// Switchover or failover.
@@ -39,7 +39,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    fn bare(&self) -> handover::Kind {
+    fn control_kind(&self) -> handover::Kind {
         match self {
             Self::Switchover { .. } => handover::Kind::Switchover,
             Self::Failover => handover::Kind::Failover,
@@ -47,7 +47,7 @@ impl Kind {
     }
 
     fn word(&self) -> &'static str {
-        self.bare().word()
+        self.control_kind().word()
     }
 }
 
@@ -73,12 +73,12 @@ pub(super) async fn run(
         Part::Whole | Part::Group(_) => (cluster, groups.first()),
     };
 
-    let checks = Checks { cluster: &cluster.name, view: &view, kind: kind.bare(), site: site.as_deref() };
+    let checks = Checks { cluster: &cluster.name, view: &view, kind: kind.control_kind(), site: site.as_deref() };
     let dialog = Dialog { checks, modes: summary::modes(&view), kind: &kind, force };
     let leader = dialog.leader(context).await?;
     let candidate = dialog.candidate(context, candidate).await?;
     let at = dialog.time(context).await?;
-    let request = Request { kind: kind.bare(), leader, site: site.clone(), candidate, at };
+    let request = Request { kind: kind.control_kind(), leader, site: site.clone(), candidate, at };
     dialog.confirm(context, request.at).await?;
 
     match send(context, &cluster, &view, &request).await {
@@ -105,7 +105,7 @@ async fn report_success(context: &mut Context, cluster: &Cluster, text: &str) ->
     context.show_members(cluster, &cluster.seen(&view))
 }
 
-/// Prints the agent's response, and what its journal adds to that.
+/// Prints the agent's error response, and the reason from its journal if there is one.
 async fn report_failure(
     context: &mut Context,
     cluster: &Cluster,
@@ -122,7 +122,7 @@ async fn report_failure(
     }
 }
 
-/// Like `patronictl`, this does not wait for the result, unless the exit status must report it.
+/// Writes the request to the store. Like `patronictl`, it does not wait for the result, unless strict mode must report it.
 async fn send_through_store(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<(), Failure> {
     let old = view.leader_name();
     let title = request.kind.title();
@@ -130,19 +130,20 @@ async fn send_through_store(context: &mut Context, cluster: &Cluster, view: &Clu
         Stored::Overtaken(new) if request.at.is_some() => {
             context.console.refusal(format!("{title} failed, details: {new} has taken over meanwhile"))
         }
-        Stored::Overtaken(new) => report_success(context, cluster, &success(request, &new)).await,
+        Stored::Overtaken(new) => report_success(context, cluster, &success_message(request, &new)).await,
         Stored::Pending if context.console.is_strict() && request.at.is_none() => {
             context.console.progress("Waiting for the new leader");
             let session = Session { limit: Some(summary::modes(view).ttl + PROMOTION_ALLOWANCE), ..context.on(cluster) };
             let handover = session.await_successor(old).await;
             let handover = handover.map_err(|error| Failure::error(format!("{title} was not completed: {error}")))?;
-            report_success(context, cluster, &success(request, &handover.new_leader)).await
+            report_success(context, cluster, &success_message(request, &handover.new_leader)).await
         }
         Stored::Pending => context.show_members(cluster, &cluster.seen(view)),
     }
 }
 
-/// Returns the agent's text. The agent stops waiting after two cycles, so this follows a slow preparation to its end.
+/// Sends the request to an agent and returns the response text. The agent stops waiting after two cycles, so if the leader is slow to
+/// prepare its stop, this function continues to wait for the new leader.
 async fn send(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<String, Error> {
     let session = Session { cluster, agents: &*context.agents, limit: None };
     let leader = view.leader_member();
@@ -152,13 +153,13 @@ async fn send(context: &mut Context, cluster: &Cluster, view: &ClusterView, requ
         return response;
     }
     let (handover, _) = preparation::showing(&mut context.console, session, leader, session.await_successor(view.leader_name())).await;
-    // With a status, the request is not stored a second time.
+    // An error with an HTTP status keeps the caller from writing the request to the store again.
     let new = handover.map_err(|error| Error { status: Some(StatusCode::SERVICE_UNAVAILABLE.as_u16()), ..error })?.new_leader;
-    Ok(success(request, &new))
+    Ok(success_message(request, &new))
 }
 
-/// The agent's response for a request after which `new` leads.
-fn success(request: &Request, new: &MemberName) -> String {
+/// Builds the text that an agent would return when `new` has become the leader.
+fn success_message(request: &Request, new: &MemberName) -> String {
     let (done, title) = match request.kind {
         handover::Kind::Switchover => ("switched over", "Switched over"),
         handover::Kind::Failover => ("failed over", "Failed over"),
@@ -169,7 +170,7 @@ fn success(request: &Request, new: &MemberName) -> String {
     }
 }
 
-/// Each group of a Citus cluster has a leader of its own.
+/// Prompts for a Citus group and opens it, because each group has its own leader.
 async fn choose_group(context: &mut Context, cluster: &Cluster, force: bool) -> Result<Cluster, Failure> {
     if force {
         return Err(Failure::error("For Citus clusters the --group must me specified"));
@@ -178,7 +179,7 @@ async fn choose_group(context: &mut Context, cluster: &Cluster, force: bool) -> 
     context.open_group(&cluster.name, Some(group)).await
 }
 
-/// The prompts.
+/// The prompts for missing options and for confirmation.
 struct Dialog<'a> {
     checks: Checks<'a>,
     modes: GlobalConfig,
@@ -187,7 +188,7 @@ struct Dialog<'a> {
 }
 
 impl Dialog<'_> {
-    /// The leader that steps down; only for a switchover.
+    /// Returns the leader that steps down, prompting if needed. `None` for a failover.
     async fn leader(&self, context: &mut Context) -> Result<Option<String>, Failure> {
         let Kind::Switchover { leader, .. } = self.kind else { return Ok(None) };
         let current = self.checks.leader(None)?;
@@ -207,7 +208,7 @@ impl Dialog<'_> {
             Kind::Failover => Some(Comparison::of(&*context.agents, self.checks.cluster, self.checks.view).await),
             Kind::Switchover { .. } => None,
         };
-        // Scripts read the standard output as that of `patronictl`.
+        // The advice goes to standard error, because scripts expect the standard output to match that of `patronictl`.
         if let Some(advice) = comparison.as_ref().and_then(Comparison::advice) {
             context.console.progress(&advice);
         }
@@ -252,7 +253,7 @@ impl Dialog<'_> {
             return Ok(());
         }
         let demoting = self.checks.view.leader_name().map(|leader| format!(", demoting current leader {leader}")).unwrap_or_default();
-        let (question, refusal) = match at {
+        let (question, abort_message) = match at {
             Some(at) => (
                 format!("Are you sure you want to schedule switchover of cluster {} at {at}{demoting}?", self.checks.cluster),
                 "Aborting scheduled switchover".to_owned(),
@@ -262,6 +263,6 @@ impl Dialog<'_> {
                 format!("Aborting {}", self.kind.word()),
             ),
         };
-        if context.console.confirm(&question).await? { Ok(()) } else { Err(Failure::error(refusal)) }
+        if context.console.confirm(&question).await? { Ok(()) } else { Err(Failure::error(abort_message)) }
     }
 }

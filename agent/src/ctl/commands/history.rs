@@ -13,11 +13,11 @@ use crate::ctl::target::Target;
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The format.
+    /// The output format.
     pub format: Format,
 }
 
-/// Prints the table.
+/// Prints the timeline history.
 ///
 /// # Errors
 ///
@@ -26,14 +26,14 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let view = context.open_one(&options.target).await?.load().await?;
     let headings =
         [("TL", Align::Right), ("LSN", Align::Right), ("Reason", Align::Left), ("Timestamp", Align::Left), ("New Leader", Align::Left)];
-    // The stored values are shown as they are; entries of old agents are shorter.
-    let full = |entry: &Vec<Value>| {
+    // Stored values are shown unchanged. Entries written by old agents have fewer fields and are padded.
+    let padded = |entry: &Vec<Value>| {
         let missing = std::iter::repeat(json!(""));
         entry.iter().cloned().chain(missing).take(headings.len()).collect::<Vec<_>>()
     };
     let raw = view.history.map(|history| history.raw).unwrap_or_default();
-    // A line for timeline 0 reserves a number for a promotion.
-    let rows = raw.as_array().into_iter().flatten().filter(|entry| entry[0] != 0).filter_map(Value::as_array).map(full).collect();
+    // An entry for timeline 0 only reserves a timeline ID for a promotion, so it is hidden.
+    let rows = raw.as_array().into_iter().flatten().filter(|entry| entry[0] != 0).filter_map(Value::as_array).map(padded).collect();
     let listing = Listing { title: String::new(), columns: headings.map(|(heading, align)| (heading.into(), align)).to_vec(), rows };
     context.console.write(&listing.render(options.format, EmptyValues::Kept))
 }

@@ -1,4 +1,4 @@
-//! `list` and `topology`: the members of clusters.
+//! `list` and `topology`: print the members of clusters.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::ctl::target::Target;
 /// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The clusters; the configured scope if there are none.
+    /// The cluster names; empty means the configured scope.
     pub clusters: Vec<String>,
     /// The Citus group.
     pub group: Option<u32>,
@@ -23,9 +23,9 @@ pub struct Options {
     pub extended: bool,
     /// Whether the time is printed first.
     pub timestamp: bool,
-    /// The format.
+    /// The output format.
     pub format: Format,
-    /// How often to repeat; once if absent.
+    /// The repeat interval; `None` prints once.
     pub every: Option<Duration>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: O
     }
 }
 
-/// The lines about a major upgrade or a restore.
+/// Returns the footer lines about a major upgrade or a restore.
 async fn operation_footer(context: &Context, cluster: &Cluster) -> Vec<String> {
     match context.on(cluster).operation().await {
         Ok((_, Some(operation))) if !operation.phase.has_ended() => vec![format!(" Operation: {operation}")],

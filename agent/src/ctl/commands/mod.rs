@@ -36,13 +36,13 @@ use crate::console::failure::Failure;
 use crate::control::Error;
 use crate::control::session::Wait;
 
-/// Waits until a round that began at `started` is over.
+/// Sleeps until the interval `every` has passed since `started`.
 async fn next_round(started: Instant, every: Duration) {
     // An interval that overflows the clock counts as one day.
     sleep_until(started.checked_add(every).unwrap_or_else(|| started + Duration::from_secs(86_400))).await;
 }
 
-/// Repeats `condition` until it holds. After `limit`, returns the last reason why it does not.
+/// Polls `condition` until it succeeds. After `limit`, returns its last error.
 async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
     let wait = Wait::new(limit);
     loop {
@@ -53,26 +53,27 @@ async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() ->
     }
 }
 
-/// The line for an agent's error response.
+/// Formats an agent's error response.
 fn rejection(action: &str, member: &str, error: &Error) -> String {
     format!("Failed: {action} for member {member}, status code={}, ({})", error.status.unwrap_or_default(), error.message)
 }
 
-/// Reports unreachable members and remembers that there were any, so that the command can continue with the others.
+/// Prints per-member failures and records that one occurred, so that the command can continue with the other members and fail at the end.
 #[derive(Debug, Default)]
-struct Unanswered(bool);
+struct MemberFailures(bool);
 
-impl Unanswered {
-    fn tell(&mut self, context: &mut Context, action: &str, member: &str, reason: &dyn Display) -> Result<(), Failure> {
+impl MemberFailures {
+    /// Prints `reason`, and makes the command fail at the end.
+    fn fail(&mut self, context: &mut Context, action: &str, member: &str, reason: &dyn Display) -> Result<(), Failure> {
         self.0 = true;
         context.console.line(format!("Failed: {action} for member {member}, {reason}"))
     }
 
-    /// Prints `error`. A rejection by the agent makes only a strict command fail.
+    /// Prints `error`. A rejection by the agent fails the command only in strict mode.
     fn report(&mut self, context: &mut Context, action: &str, member: &str, error: &Error) -> Result<(), Failure> {
         match error.status {
             Some(_) => context.console.refusal(rejection(action, member, error)),
-            None => self.tell(context, action, member, error),
+            None => self.fail(context, action, member, error),
         }
     }
 

@@ -1,4 +1,4 @@
-//! `upgrade-postgres` and `restore`: prepare, ask, cut over, and print the progress.
+//! `upgrade-postgres` and `restore`: prepare the operation, ask for confirmation, cut over, and print the progress.
 
 use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
@@ -18,7 +18,7 @@ use crate::format::status_json::Status;
 pub(crate) struct Options {
     pub(crate) target: Target,
     pub(crate) is_restore: bool,
-    /// `None` for `--abort`.
+    /// The operation to run; `None` for `--abort`.
     pub(crate) request: Option<OperationRequest>,
     pub(crate) check: bool,
     pub(crate) force: bool,
@@ -26,7 +26,7 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let request = match options.request {
-        Some(request) => Some(understood(context, &options.target, request).await?),
+        Some(request) => Some(normalize_request(context, &options.target, request).await?),
         None => None,
     };
     let cluster = context.open_one(&options.target).await?;
@@ -38,9 +38,9 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     }
     if options.check {
         console.line(format!("Checking the {request} on every member"))?;
-        let found = Output::new(console, time).during(session, session.check_operation(&request)).await?;
-        print(console, &found)?;
-        return match found.problems.is_empty() {
+        let assessment = Output::new(console, time).during(session, session.check_operation(&request)).await?;
+        print(console, &assessment)?;
+        return match assessment.problems.is_empty() {
             true => console.line("The checks have passed; nothing was changed"),
             false => Err(Failure::error(format!("the {request} would be refused; nothing was changed"))),
         };
@@ -60,8 +60,8 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     }
     let question = format!("Are you sure you want to go ahead with the {request} of cluster {}?", cluster.name);
     if prepared.phase == Phase::Ready && !options.force {
-        let waits = |_| Failure::error(format!("the {request} still waits for confirmation; run the command again, or with --abort"));
-        if !console.confirm(&question).await.map_err(waits)? {
+        let unconfirmed = |_| Failure::error(format!("the {request} still waits for confirmation; run the command again, or with --abort"));
+        if !console.confirm(&question).await.map_err(unconfirmed)? {
             session.abort_operation(&prepared).await.map_err(failure)?;
             return Err(Failure::error(format!("Aborted the {request}")));
         }
@@ -78,8 +78,9 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     console.line(format!("Success: finished the {request}{}", held.unwrap_or_default()))
 }
 
-/// `request` as the agents record it. Shows the target time of a restore, because a wrong zone discards hours of commits.
-async fn understood(context: &mut Context, target: &Target, mut request: OperationRequest) -> Result<OperationRequest, Failure> {
+/// Returns `request` in the form that the agents record. Prints the target time of a restore, because a wrong time zone discards hours
+/// of commits.
+async fn normalize_request(context: &mut Context, target: &Target, mut request: OperationRequest) -> Result<OperationRequest, Failure> {
     if let OperationRequest::Restore { target: RecoveryTarget::Time(text), .. } = &mut request {
         *text = zones::with_offset(context, async { context.open_one(target).await?.load().await }, text).await?;
     }
@@ -91,11 +92,13 @@ async fn understood(context: &mut Context, target: &Target, mut request: Operati
     Ok(request)
 }
 
-/// The requested version and the time of its upgrade, if the cluster runs it and there is nothing to resume.
+/// Returns the requested version and the time of the upgrade as text, if the cluster already runs it and no operation can be resumed.
 async fn already_upgraded(session: Session<'_>, request: &OperationRequest) -> Result<Option<String>, Failure> {
     let (view, last) = session.operation().await?;
-    let is_open = last.as_ref().is_some_and(|last| !last.phase.has_ended() || (last.request == *request && !last.acknowledged));
-    let (OperationRequest::Upgrade { to, .. }, Some(leader), false) = (request, view.leader_member(), is_open) else { return Ok(None) };
+    let is_resumable = last.as_ref().is_some_and(|last| !last.phase.has_ended() || (last.request == *request && !last.acknowledged));
+    let (OperationRequest::Upgrade { to, .. }, Some(leader), false) = (request, view.leader_member(), is_resumable) else {
+        return Ok(None);
+    };
     let version = session.status(leader).await.ok().and_then(|status| Status(&status).server_version());
     if version.is_none_or(|version| version / 10_000 != u64::from(*to)) {
         return Ok(None);
@@ -105,16 +108,16 @@ async fn already_upgraded(session: Session<'_>, request: &OperationRequest) -> R
 }
 
 async fn abort(session: Session<'_>, console: &mut Console, is_restore: bool) -> Result<(), Failure> {
-    let is_ours =
+    let is_same_kind =
         |last: &Operation| matches!(last.request, OperationRequest::Restore { .. } | OperationRequest::Rehearse { .. }) == is_restore;
     let kind = if is_restore { "restore" } else { "upgrade" };
-    let last = session.operation().await?.1.filter(is_ours).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
+    let last = session.operation().await?.1.filter(is_same_kind).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
     session.abort_operation(&last).await.map_err(failure)?;
     let earlier = if last.phase == Phase::RolledBack { format!("; that happened earlier, {}", last.when_ended()) } else { String::new() };
     console.line(format!("Success: the {} is rolled back{earlier}", last.request))
 }
 
-/// The console, for the phases of an operation and for the progress within them.
+/// Prints timestamped lines for the phases of an operation and for the progress within them.
 struct Output<'a> {
     console: Mutex<&'a mut Console>,
     time: &'a LocalTime,
@@ -125,7 +128,7 @@ impl<'a> Output<'a> {
         Self { console: Mutex::new(console), time }
     }
 
-    /// A closed output must not end the wait.
+    /// Prints one line. Write errors are ignored, so that a closed output does not abort the wait.
     fn line(&self, text: impl Display) {
         let _ = self.console.lock().unwrap_or_else(PoisonError::into_inner).line(format!("{} {text}", self.time.seconds()));
     }
@@ -139,16 +142,16 @@ impl<'a> Output<'a> {
     }
 }
 
-fn print(console: &mut Console, found: &Assessment) -> Result<(), Failure> {
-    for (heading, lines) in [("Will be lost", &found.losses), ("Notes", &found.notes), ("Problems", &found.problems)] {
+fn print(console: &mut Console, assessment: &Assessment) -> Result<(), Failure> {
+    for (heading, lines) in [("Will be lost", &assessment.losses), ("Notes", &assessment.notes), ("Problems", &assessment.problems)] {
         if !lines.is_empty() {
             console.line(format!("{heading}:\n  - {}", lines.join("\n  - ")))?;
         }
     }
-    found.estimated_hold_seconds.map_or(Ok(()), |seconds| console.line(format!("Estimated hold: {seconds} s")))
+    assessment.estimated_hold_seconds.map_or(Ok(()), |seconds| console.line(format!("Estimated hold: {seconds} s")))
 }
 
-/// The agents' refusals explain themselves, except for those of access control.
+/// Converts `error` to a failure. An agent's message is self-explanatory, so only an authorization error also shows the HTTP status.
 pub(super) fn failure(error: Error) -> Failure {
     if error.kind == ErrorKind::Unauthorized { error.into() } else { Failure::error(error.message) }
 }

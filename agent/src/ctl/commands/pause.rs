@@ -1,4 +1,4 @@
-//! `pause` and `resume`: maintenance mode.
+//! `pause` and `resume`: turn maintenance mode on and off.
 
 use crate::console::failure::Failure;
 use crate::control::{Error, ErrorKind};
@@ -24,16 +24,16 @@ pub struct Options {
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open_one(&options.target).await?;
     let view = cluster.load().await?;
-    let (word, done) = if options.pause { ("pause", "paused") } else { ("resume", "resumed") };
+    let (verb, done) = if options.pause { ("pause", "paused") } else { ("resume", "resumed") };
     let mut outcome = context.on(&cluster).request_pause(&view, options.pause).await;
     if options.wait && outcome.is_ok() {
-        context.console.line(format!("'{word}' request sent, waiting until it is recognized by all nodes"))?;
+        context.console.line(format!("'{verb}' request sent, waiting until it is recognized by all nodes"))?;
         outcome = context.on(&cluster).await_pause(&view, options.pause).await;
     }
     match outcome {
         Ok(()) => context.console.line(format!("Success: cluster management is {done}")),
         Err(Error { status: Some(code), message, .. }) => {
-            context.console.refusal(format!("Failed: {word} cluster management status code={code}, ({message})"))
+            context.console.refusal(format!("Failed: {verb} cluster management status code={code}, ({message})"))
         }
         Err(Error { kind: ErrorKind::Unfinished, message, .. }) => context.console.refusal(message),
         Err(error) => Err(error.into()),

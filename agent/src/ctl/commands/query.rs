@@ -28,25 +28,25 @@ const NOTHING_TO_FETCH: &str = "no results to fetch";
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The statement.
+    /// The SQL text.
     pub command: Option<String>,
-    /// A file with the statement; `-` is standard input.
+    /// A file with the SQL text; `-` is standard input.
     pub file: Option<PathBuf>,
-    /// Any member of this role.
+    /// Query the first member with this role.
     pub role: Option<Role>,
-    /// This member.
+    /// Query the member with this name.
     pub member: Option<String>,
-    /// The user.
+    /// The database user.
     pub username: Option<String>,
     /// The database.
     pub dbname: Option<String>,
-    /// Whether a password is asked for.
+    /// Whether to prompt for a password.
     pub password: bool,
-    /// The format; nothing is printed in one that does not exist.
+    /// The output format; `None` for an unknown format name, which prints nothing.
     pub format: Option<Format>,
     /// The column delimiter.
     pub delimiter: String,
-    /// How often to repeat; once if absent.
+    /// The repeat interval; `None` runs the query once.
     pub every: Option<Duration>,
 }
 
@@ -62,7 +62,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let groups = context.load_groups(&context.open(&options.target).await?).await?;
     loop {
         let started = Instant::now();
-        let listing = ask(context, &groups, &options, &login, &statements).await?;
+        let listing = run_once(context, &groups, &options, &login, &statements).await?;
         let text = match options.format {
             Some(Format::Tsv) => listing.separated_by(&options.delimiter),
             Some(format) => listing.render(format, EmptyValues::Kept),
@@ -87,8 +87,8 @@ async fn statements(context: &mut Context, options: &Options) -> Result<String, 
 }
 
 /// Runs the query once, and returns the result or the error as rows.
-async fn ask(context: &mut Context, groups: &Groups, options: &Options, login: &Login, statements: &str) -> Result<Listing, Failure> {
-    let nobody = || match (&options.member, options.role) {
+async fn run_once(context: &mut Context, groups: &Groups, options: &Options, login: &Login, statements: &str) -> Result<Listing, Failure> {
+    let no_connection = || match (&options.member, options.role) {
         (Some(member), _) => format!("No connection to member {member} is available"),
         (None, Some(role)) => format!("No connection to role '{}' is available", role.word()),
         (None, None) => "No connection is available".to_owned(),
@@ -96,14 +96,14 @@ async fn ask(context: &mut Context, groups: &Groups, options: &Options, login: &
     let found = members::first(groups, options.role, options.member.as_deref())?;
     let address = found.and_then(|member| ConnUrl::parse(member.record.conn_url.as_deref()?));
     let message = match &address {
-        None => nobody(),
+        None => no_connection(),
         Some(address) => {
-            let question = Question { address, login, in_recovery: options.role.and_then(recovery_of), statements };
-            match context.databases.ask(question).await {
-                Ok(Outcome::Rows(answer)) => return Ok(listing(answer)),
+            let query = Question { address, login, in_recovery: options.role.and_then(required_recovery_state), statements };
+            match context.databases.ask(query).await {
+                Ok(Outcome::Rows(result)) => return Ok(listing(result)),
                 Ok(Outcome::Done) => return Ok(message_row(context, format!("ERROR, SQLSTATE: {NOTHING_TO_FETCH}"))),
-                Ok(Outcome::AnotherRole) => nobody(),
-                Err(refusal) => format!("ERROR, SQLSTATE: {}", refusal.code.unwrap_or(refusal.message).replace('\n', " ")),
+                Ok(Outcome::AnotherRole) => no_connection(),
+                Err(error) => format!("ERROR, SQLSTATE: {}", error.code.unwrap_or(error.message).replace('\n', " ")),
             }
         }
     };
@@ -115,8 +115,8 @@ fn message_row(context: &Context, message: String) -> Listing {
     Listing { rows: vec![vec![context.time.seconds().into(), message.into()]], ..Listing::default() }
 }
 
-/// The recovery state that a server must report to have this role.
-const fn recovery_of(role: Role) -> Option<bool> {
+/// Returns the recovery state that a server must report to have this role.
+const fn required_recovery_state(role: Role) -> Option<bool> {
     match role {
         Role::Leader | Role::Any => None,
         Role::Primary => Some(false),
@@ -124,20 +124,20 @@ const fn recovery_of(role: Role) -> Option<bool> {
     }
 }
 
-fn listing(answer: Answer) -> Listing {
-    let kinds: Vec<Kind> = answer.columns.iter().map(|(_, kind)| *kind).collect();
+fn listing(result: Answer) -> Listing {
+    let kinds: Vec<Kind> = result.columns.iter().map(|(_, kind)| *kind).collect();
     let row =
         |row: Vec<Option<String>>| row.into_iter().zip(&kinds).map(|(text, kind)| text.map_or(Value::Null, |text| value(*kind, text)));
     Listing {
         title: String::new(),
-        columns: answer.columns.into_iter().map(|(name, _)| (name.into(), Align::Left)).collect(),
-        rows: answer.rows.into_iter().map(|values| row(values).collect()).collect(),
+        columns: result.columns.into_iter().map(|(name, _)| (name.into(), Align::Left)).collect(),
+        rows: result.rows.into_iter().map(|values| row(values).collect()).collect(),
     }
 }
 
 /// Converts a value from the server's text format.
 fn value(kind: Kind, text: String) -> Value {
-    let read = match kind {
+    let parsed = match kind {
         Kind::Boolean => Some(Value::Bool(text == "t")),
         Kind::Integer => text.parse::<i64>().ok().map(Value::from),
         // JSON cannot represent infinity or NaN.
@@ -146,7 +146,7 @@ fn value(kind: Kind, text: String) -> Value {
         Kind::Timestamp => Some(Value::String(timestamp(&text))),
         Kind::Text => None,
     };
-    read.unwrap_or(Value::String(text))
+    parsed.unwrap_or(Value::String(text))
 }
 
 /// Formats a timestamp as Python does: six fractional digits, and minutes in the offset.
@@ -168,7 +168,7 @@ mod tests {
     use super::{Kind, timestamp, value};
 
     #[test]
-    fn moments_are_written_as_python_writes_them() {
+    fn timestamps_are_formatted_as_in_python() {
         for (server, python) in [
             ("2026-12-18 15:00:43.12+00", "2026-12-18 15:00:43.120000+00:00"),
             ("2026-12-18 15:00:43-03:30", "2026-12-18 15:00:43-03:30"),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_what_their_column_says() {
+    fn values_are_converted_by_column_type() {
         for (kind, text, expected) in [
             (Kind::Boolean, "f", json!(false)),
             (Kind::Integer, "-5", json!(-5)),

@@ -17,21 +17,21 @@ use crate::ctl::raft_nodes::RaftNodes;
 pub enum Options {
     /// Show the status of the nodes.
     Status {
-        /// Whose view is shown; that of the leader by default.
+        /// The node whose view is shown; the leader by default.
         node: Option<Address>,
         /// The output format.
         shown: Shown,
     },
     /// Wait for a node to join.
     Add {
-        /// Where it is reached.
+        /// The node's address.
         address: Address,
-        /// How long it may take.
+        /// The timeout for the node to become a voter.
         limit: Duration,
     },
     /// Remove a node.
     Remove {
-        /// Where it was reached.
+        /// The node's address.
         address: Address,
         /// Skip all prompts.
         force: bool,
@@ -42,7 +42,7 @@ pub enum Options {
         old: Address,
         /// The node to add.
         new: Address,
-        /// How long the new one may take.
+        /// The timeout for the new node to become a voter.
         limit: Duration,
         /// Skip all prompts.
         force: bool,

@@ -6,7 +6,7 @@ use dcs_core::model::Member;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::Unanswered;
+use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::control::members::{NewServer, Progress};
 use crate::control::session::STEP;
@@ -17,9 +17,9 @@ use crate::ctl::target::{Role, Target};
 use crate::format::status_json::Status;
 
 /// The polling interval with `--wait`.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to keep waiting for an unreachable member.
-const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of the command.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,7 @@ pub struct Options {
     pub force: bool,
     /// Take the base backup from the leader.
     pub from_leader: bool,
-    /// Whether to wait until it is done.
+    /// Whether to wait until the reinitialization completes.
     pub wait: bool,
 }
 
@@ -40,7 +40,7 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// No member matches, the prompt is declined, a member is unreachable, or an awaited one gets no running server.
+/// No member matches, the prompt is declined, a member is unreachable, or with `wait` a member fails to start its new server.
 /// Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open(&options.target).await?;
@@ -49,20 +49,20 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let chosen = members::select(context, &cluster, &groups, wanted).await?;
     members::confirm(context, &chosen, options.force, Action::Reinitialize).await?;
 
-    let mut unanswered = Unanswered::default();
+    let mut failures = MemberFailures::default();
     let mut started = Vec::new();
     for member in chosen {
-        // The former server can still be running for a while after the request.
+        // Record the status first, because the old server can keep running for a while after the request.
         let before = if options.wait { context.on(&cluster).status(&member).await.unwrap_or_default() } else { Value::Null };
-        if request(context, &cluster, &member, &options, &mut unanswered).await? {
+        if request(context, &cluster, &member, &options, &mut failures).await? {
             let now = Instant::now();
-            started.push(Awaited { member, server: NewServer::replacing(&before), responded_at: now, worked_at: now });
+            started.push(PendingMember { member, server: NewServer::replacing(&before), responded_at: now, progressed_at: now });
         }
     }
     if options.wait {
-        wait(context, &cluster, started, &mut unanswered).await?;
+        wait(context, &cluster, started, &mut failures).await?;
     }
-    unanswered.outcome()
+    failures.outcome()
 }
 
 /// Returns whether the member has accepted the request.
@@ -71,13 +71,13 @@ async fn request(
     cluster: &Cluster,
     member: &Member,
     options: &Options,
-    unanswered: &mut Unanswered,
+    failures: &mut MemberFailures,
 ) -> Result<bool, Failure> {
     let name = member.name.as_str();
-    let mut how = Reinitialize { force: options.force, from_leader: options.from_leader };
-    while let Err(error) = context.on(cluster).request_reinitialize(member, how).await {
+    let mut parameters = Reinitialize { force: options.force, from_leader: options.from_leader };
+    while let Err(error) = context.on(cluster).request_reinitialize(member, parameters).await {
         if options.force || error.kind != ErrorKind::Busy {
-            unanswered.report(context, "reinitialize", name, &error)?;
+            failures.report(context, "reinitialize", name, &error)?;
             return Ok(false);
         }
         context.console.line(super::rejection("reinitialize", name, &error))?;
@@ -85,36 +85,36 @@ async fn request(
             context.console.note_refusal();
             return Ok(false);
         }
-        how.force = true;
+        parameters.force = true;
     }
     context.console.line(format!("Success: reinitialize for member {name}"))?;
     Ok(true)
 }
 
 /// A member that has accepted the request.
-struct Awaited {
+struct PendingMember {
     member: Member,
     server: NewServer,
     responded_at: Instant,
-    /// When it was last seen in a step that takes as long as the data needs.
-    worked_at: Instant,
+    /// When the member was last seen in a step that has no timeout because it depends on the data size, such as copying or WAL replay.
+    progressed_at: Instant,
 }
 
-impl Awaited {
-    /// Whether its new server runs. The error is why it will not.
+impl PendingMember {
+    /// Returns whether the member's new server is running, or the reason to stop waiting for it.
     fn is_done(&mut self, status: Result<Value, Error>) -> Result<bool, String> {
         let status = match status {
             Ok(status) => status,
-            // Its agent may be restarting.
-            Err(_) if self.responded_at.elapsed() < SILENCE_LIMIT => return Ok(false),
+            // The member's agent may be restarting.
+            Err(_) if self.responded_at.elapsed() < UNREACHABLE_TIMEOUT => return Ok(false),
             Err(error) => return Err(error.to_string()),
         };
         self.responded_at = Instant::now();
-        match self.server.observe(&status, POLL) {
+        match self.server.observe(&status, POLL_INTERVAL) {
             Progress::Running => return Ok(true),
             Progress::Failed(problem) => return Err(format!("it {problem}")),
-            Progress::Copying | Progress::Working => self.worked_at = Instant::now(),
-            Progress::Waiting if self.worked_at.elapsed() < STEP => {}
+            Progress::Copying | Progress::Working => self.progressed_at = Instant::now(),
+            Progress::Waiting if self.progressed_at.elapsed() < STEP => {}
             Progress::Waiting => {
                 return Err(format!("it has no new server, and is in the state `{}`; read its log", Status(&status).state()));
             }
@@ -123,21 +123,26 @@ impl Awaited {
     }
 }
 
-async fn wait(context: &mut Context, cluster: &Cluster, mut busy: Vec<Awaited>, unanswered: &mut Unanswered) -> Result<(), Failure> {
+async fn wait(
+    context: &mut Context,
+    cluster: &Cluster,
+    mut busy: Vec<PendingMember>,
+    failures: &mut MemberFailures,
+) -> Result<(), Failure> {
     let mut announced = 0;
     while !busy.is_empty() {
         if busy.len() != announced {
             announced = busy.len();
-            let names = Vec::from_iter(busy.iter().map(|awaited| awaited.member.name.as_str())).join(", ");
+            let names = Vec::from_iter(busy.iter().map(|pending| pending.member.name.as_str())).join(", ");
             context.console.line(format!("Waiting for reinitialize to complete on: {names}"))?;
         }
-        sleep(POLL).await;
-        for mut awaited in std::mem::take(&mut busy) {
-            let status = context.on(cluster).status(&awaited.member).await;
-            match awaited.is_done(status) {
-                Ok(true) => context.console.line(format!("Reinitialize is completed on: {}", awaited.member.name))?,
-                Ok(false) => busy.push(awaited),
-                Err(reason) => unanswered.tell(context, "reinitialize --wait", awaited.member.name.as_str(), &reason)?,
+        sleep(POLL_INTERVAL).await;
+        for mut pending in std::mem::take(&mut busy) {
+            let status = context.on(cluster).status(&pending.member).await;
+            match pending.is_done(status) {
+                Ok(true) => context.console.line(format!("Reinitialize is completed on: {}", pending.member.name))?,
+                Ok(false) => busy.push(pending),
+                Err(reason) => failures.fail(context, "reinitialize --wait", pending.member.name.as_str(), &reason)?,
             }
         }
     }

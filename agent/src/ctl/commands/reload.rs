@@ -1,6 +1,6 @@
 //! `reload`: makes agents reload their configuration files.
 
-use super::Unanswered;
+use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::control::Reloaded;
 use crate::ctl::context::Context;
@@ -13,7 +13,7 @@ use crate::ctl::target::{Role, Target};
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The members; all if there are none.
+    /// The member names; empty means all members.
     pub members: Vec<String>,
     /// Only members of this role.
     pub role: Role,
@@ -40,7 +40,7 @@ pub(crate) async fn run_or_wait(context: &mut Context, options: Options, wait: b
     members::confirm(context, &chosen, options.force, Action::Reload).await?;
 
     let loop_wait = summary::loop_wait(&groups.first());
-    let mut unanswered = Unanswered::default();
+    let mut failures = MemberFailures::default();
     for member in chosen {
         let name = member.name.as_str();
         match context.on(&cluster).reload(&member, wait).await {
@@ -51,9 +51,9 @@ pub(crate) async fn run_or_wait(context: &mut Context, options: Options, wait: b
                     .console
                     .line(format!("Reload request received for member {name} and will be processed within {loop_wait} seconds"))?;
             }
-            Err(error) if wait => unanswered.tell(context, "reload", name, &error)?,
-            Err(error) => unanswered.report(context, "reload", name, &error)?,
+            Err(error) if wait => failures.fail(context, "reload", name, &error)?,
+            Err(error) => failures.report(context, "reload", name, &error)?,
         }
     }
-    unanswered.outcome()
+    failures.outcome()
 }

@@ -7,7 +7,7 @@ use crate::ctl::render::output::Format;
 use crate::ctl::target::Target;
 
 /// The exact confirmation phrase.
-const AWARE: &str = "Yes I am aware";
+const CONFIRMATION: &str = "Yes I am aware";
 
 /// The options of the command.
 #[derive(Clone, Debug, Default)]
@@ -36,9 +36,9 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     if name != cluster.name {
         return Err(Failure::error("Cluster names specified do not match"));
     }
-    let question = format!("You are about to remove all information in DCS for {}, please type: \"{AWARE}\"", cluster.name);
-    if context.console.ask(&question, None).await? != AWARE {
-        return Err(Failure::error(format!("You did not exactly type \"{AWARE}\"")));
+    let question = format!("You are about to remove all information in DCS for {}, please type: \"{CONFIRMATION}\"", cluster.name);
+    if context.console.ask(&question, None).await? != CONFIRMATION {
+        return Err(Failure::error(format!("You did not exactly type \"{CONFIRMATION}\"")));
     }
     if let Some(leader) = view.leader_name() {
         let question = "This cluster currently is healthy. Please specify the leader name to continue";

@@ -5,7 +5,7 @@ pub(crate) mod rolling;
 use dcs_core::model::{ClusterView, Member, ScheduledTime};
 use http::Method;
 
-use super::Unanswered;
+use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::control::members::version_number;
 use crate::control::session::Session;
@@ -23,19 +23,19 @@ use crate::ctl::zones;
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The members; all if there are none.
+    /// The member names; empty means all members.
     pub members: Vec<String>,
     /// Only members of this role.
     pub role: Role,
-    /// Restart only one of them, chosen arbitrarily.
+    /// Restart only one of the selected members, chosen at random.
     pub any: bool,
-    /// When; `now` or empty means at once.
+    /// The scheduled time; `now` or an empty string means immediately.
     pub scheduled: Option<String>,
-    /// Only if the server is older than this.
+    /// Restart only if the PostgreSQL version is older than this.
     pub pg_version: Option<String>,
-    /// Only if a restart is pending.
+    /// Restart only if a restart is pending.
     pub pending: bool,
-    /// How long it may take, as typed.
+    /// The restart timeout, as given on the command line.
     pub timeout: Option<String>,
     /// Skip all prompts.
     pub force: bool,
@@ -53,7 +53,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let wanted = Wanted { names, role: *role, force: *force, action: Action::Restart };
     let mut chosen = members::select(context, &cluster, &groups, wanted).await?;
 
-    let at = when(context, &groups.first(), &options).await?;
+    let at = scheduled_time(context, &groups.first(), &options).await?;
     if options.pending && at.is_none() {
         // The conditions of a scheduled restart are evaluated when it is due.
         chosen.retain(|member| member.record.pending_restart.is_some());
@@ -69,16 +69,16 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     }
 
     let restart = Restart { pending: options.pending, older_than, timeout: options.timeout.clone() };
-    let mut unanswered = Unanswered::default();
+    let mut failures = MemberFailures::default();
     for member in chosen {
         let name = member.name.as_str();
         if at.is_some() && options.force && member.record.scheduled_restart.is_some() {
             let action = "flush scheduled restart";
             match context.call(&member, Method::DELETE, Some("restart"), None).await {
-                Ok(answer) if answer.status < 400 => {}
-                Ok(answer) => unanswered.report(context, action, name, &answer.into())?,
+                Ok(response) if response.status < 400 => {}
+                Ok(response) => failures.report(context, action, name, &response.into())?,
                 Err(reason) => {
-                    unanswered.tell(context, action, name, &reason)?;
+                    failures.fail(context, action, name, &reason)?;
                     continue;
                 }
             }
@@ -87,24 +87,24 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         let (response, _) =
             preparation::showing(&mut context.console, session, Some(&member), session.request_restart(&member, &restart, at)).await;
         match response {
-            Ok(answer) => {
+            Ok(response) => {
                 context
                     .console
-                    .line(format!("Success: restart {}on member {name}", if answer.status == 202 { "scheduled " } else { "" }))?;
-                for withheld in answer.text.lines().skip(1) {
-                    context.console.line(format!("Warning: on member {name}, {withheld}"))?;
+                    .line(format!("Success: restart {}on member {name}", if response.status == 202 { "scheduled " } else { "" }))?;
+                for warning in response.text.lines().skip(1) {
+                    context.console.line(format!("Warning: on member {name}, {warning}"))?;
                 }
             }
             Err(Error { status: Some(409), .. }) => {
                 context.console.refusal(format!("Failed: another restart is already scheduled on member {name}"))?;
             }
-            Err(error) => unanswered.report(context, "restart", name, &error)?,
+            Err(error) => failures.report(context, "restart", name, &error)?,
         }
     }
-    unanswered.outcome()
+    failures.outcome()
 }
 
-async fn when(context: &mut Context, view: &ClusterView, options: &Options) -> Result<Option<ScheduledTime>, Failure> {
+async fn scheduled_time(context: &mut Context, view: &ClusterView, options: &Options) -> Result<Option<ScheduledTime>, Failure> {
     let answer = match &options.scheduled {
         Some(scheduled) => scheduled.clone(),
         None if options.force => return Ok(None),
@@ -129,7 +129,7 @@ async fn confirm(context: &mut Context, options: &Options, chosen: &[Member], at
     if options.force || context.console.confirm(&question).await? { Ok(()) } else { Err(Failure::error("Aborted scheduled restart")) }
 }
 
-/// The version that the server must be older than.
+/// Returns the version that the server must be older than, prompting if needed.
 async fn older_than(context: &mut Context, options: &Options) -> Result<Option<String>, Failure> {
     let version = match &options.pg_version {
         Some(version) => version.clone(),

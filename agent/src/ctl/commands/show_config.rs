@@ -1,4 +1,4 @@
-//! `show-config`: the dynamic configuration.
+//! `show-config`: prints the dynamic configuration.
 
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ pub struct Options {
     pub target: Target,
 }
 
-/// Prints it as YAML, with an empty line; nothing if there is none.
+/// Prints the configuration as YAML, followed by an empty line. Prints nothing if the cluster has no configuration.
 ///
 /// # Errors
 ///

@@ -23,7 +23,7 @@ pub(crate) async fn start(context: &mut Context, target: &Target) -> Result<(), 
     print_steps(context, &cluster, async |mut run| run.start().await).await
 }
 
-/// A failure to print does not interrupt `steps`, which would leave the cluster half stopped.
+/// Runs `steps` and prints their progress. A write error is returned only at the end, so that the cluster is not left half stopped.
 async fn print_steps(
     context: &mut Context,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! `switchover`: a planned change of the leader.
+//! `switchover`: performs a planned change of the leader.
 
 use super::handover::{self, Kind};
 use crate::console::failure::Failure;
@@ -14,7 +14,7 @@ pub struct Options {
     pub leader: Option<String>,
     /// The member to promote; empty means any.
     pub candidate: Option<String>,
-    /// When; `now` or empty means at once.
+    /// The scheduled time; `now` or an empty string means immediately.
     pub scheduled: Option<String>,
     /// Skip all prompts.
     pub force: bool,

@@ -15,16 +15,16 @@ use crate::ctl::members;
 use crate::ctl::target::Target;
 use crate::format::status_json::Status;
 
-/// How long a new agent may take to respond.
-const RETURN: Duration = Duration::from_secs(60);
-/// The timeout of the request, which waits for the new binary's check and for a cycle.
-const REQUEST: Duration = Duration::from_secs(120);
+/// The timeout for the new agent to respond and take over.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of `POST /upgrade`, which waits for the check of the new binary and for one HA cycle.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The options of the command.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) target: Target,
-    /// All if there are none.
+    /// The member names; empty means all members.
     pub(crate) members: Vec<String>,
     pub(crate) force: bool,
 }
@@ -58,15 +58,17 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
 async fn upgrade(context: &Context, cluster: &Cluster, member: &Member) -> Result<String, String> {
     let (_, before) = get(context, member, "patroni").await?;
     ensure_started(context, cluster, member, &before).await?;
-    let leads = cluster.load().await.map_err(|failure| failure.to_string())?.leader_name() == Some(&member.name);
-    let answer = tokio::time::timeout(REQUEST, context.call(member, Method::POST, Some("upgrade"), None)).await;
-    let answer = answer.map_err(|_| "its agent does not respond".to_owned())?.map_err(|error| error.to_string())?;
-    match answer.status {
+    let is_leader = cluster.load().await.map_err(|failure| failure.to_string())?.leader_name() == Some(&member.name);
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, context.call(member, Method::POST, Some("upgrade"), None)).await;
+    let response = response.map_err(|_| "its agent does not respond".to_owned())?.map_err(|error| error.to_string())?;
+    match response.status {
         202 => {}
-        501 if answer.text.contains("Unsupported method") => return Err("its agent cannot upgrade in place; restart it instead".to_owned()),
-        status => return Err(format!("{} (status {status})", answer.text)),
+        501 if response.text.contains("Unsupported method") => {
+            return Err("its agent cannot upgrade in place; restart it instead".to_owned());
+        }
+        status => return Err(format!("{} (status {status})", response.text)),
     }
-    let after = await_condition(RETURN, async || {
+    let after = await_condition(TAKEOVER_TIMEOUT, async || {
         let (_, after) = get(context, member, "patroni").await?;
         if after["quorate"]["started"] == before["quorate"]["started"] {
             return Err("the old agent is still running; read its log".to_owned());
@@ -74,7 +76,7 @@ async fn upgrade(context: &Context, cluster: &Cluster, member: &Member) -> Resul
         if Status(&after).has_failed_to_start() {
             return Ok(after);
         }
-        if after["state"] != before["state"] || (leads && get(context, member, "leader").await?.0 != 200) {
+        if after["state"] != before["state"] || (is_leader && get(context, member, "leader").await?.0 != 200) {
             return Err("the new agent has not taken over; read its log".to_owned());
         }
         Ok(after)
@@ -92,9 +94,9 @@ async fn ensure_started(context: &Context, cluster: &Cluster, member: &Member, s
     Err(context.on(cluster).explained(member, Error::new(ErrorKind::Failed, "it is in the state `start failed`")).await.to_string())
 }
 
-/// The status code and the JSON of a health check.
+/// Requests a health check endpoint, and returns the status code and the JSON body.
 async fn get(context: &Context, member: &Member, endpoint: &str) -> Result<(u16, Value), String> {
-    let answer = tokio::time::timeout(Duration::from_secs(5), context.call(member, Method::GET, Some(endpoint), None)).await;
-    let answer = answer.map_err(|_| "its agent does not respond".to_owned())?.map_err(|error| error.to_string())?;
-    Ok((answer.status, serde_json::from_str(&answer.text).map_err(|_| format!("its agent responds with status {}", answer.status))?))
+    let response = tokio::time::timeout(Duration::from_secs(5), context.call(member, Method::GET, Some(endpoint), None)).await;
+    let response = response.map_err(|_| "its agent does not respond".to_owned())?.map_err(|error| error.to_string())?;
+    Ok((response.status, serde_json::from_str(&response.text).map_err(|_| format!("its agent responds with status {}", response.status))?))
 }

@@ -17,11 +17,11 @@ use crate::format::python;
 pub struct Options {
     /// The invoked program name.
     pub program: String,
-    /// The cluster whose agents are asked, if any.
+    /// The cluster whose agents are queried, if any.
     pub cluster: Option<String>,
     /// The Citus group.
     pub group: Option<u32>,
-    /// The members; all if there are none.
+    /// The member names; empty means all members.
     pub members: Vec<String>,
 }
 
@@ -29,23 +29,23 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// The cluster cannot be read. An agent that does not answer has its own line.
+/// The cluster cannot be read. An unreachable agent is reported on its output line and is not an error.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let ours = match options.program.as_str() {
+    let own_version = match options.program.as_str() {
         "patronictl" => format!("patronictl version {COMPATIBLE_VERSION}"),
         _ => format!("quoratectl version {}", env!("CARGO_PKG_VERSION")),
     };
-    context.console.line(ours)?;
+    context.console.line(own_version)?;
     let Some(cluster) = options.cluster else { return Ok(()) };
     context.console.line("")?;
 
     let target = Target { cluster: Some(cluster), group: options.group, group_from_configuration: false };
     let groups = context.load_groups(&context.open(&target).await?).await?;
-    let asked = |member: &Member| {
+    let is_selected = |member: &Member| {
         let named = options.members.is_empty() || options.members.iter().any(|name| member.name == name.as_str());
         named && member.record.api_url.is_some()
     };
-    for member in members::of_role_anywhere(&groups, Role::Any).into_iter().filter(asked) {
+    for member in members::of_role_anywhere(&groups, Role::Any).into_iter().filter(is_selected) {
         match versions(context, &member).await {
             Ok(versions) => context.console.line(format!("{}: {versions}", member.name))?,
             Err(reason) => context.console.refusal(format!("{}: failed to get version: {reason}", member.name))?,
@@ -55,8 +55,8 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
 }
 
 async fn versions(context: &Context, member: &Member) -> Result<String, Unreachable> {
-    let answer = context.call(member, Method::GET, None, None).await?;
-    let status: Value = serde_json::from_str(&answer.text).map_err(|error| Unreachable(format!("its response is not JSON ({error})")))?;
+    let response = context.call(member, Method::GET, None, None).await?;
+    let status: Value = serde_json::from_str(&response.text).map_err(|error| Unreachable(format!("its response is not JSON ({error})")))?;
     let agent = python::text(status.pointer("/patroni/version").unwrap_or(&Value::Null));
     let server = status.get("server_version").and_then(Value::as_u64).filter(|version| *version > 0);
     Ok(match server {

@@ -21,9 +21,9 @@ use crate::ctl::zones;
 use crate::format::python;
 
 /// The number of entries shown without `--since` or `--limit`.
-const USUAL_LIMIT: usize = 50;
-/// More than a member keeps.
-const ALL: usize = 1_000_000;
+const DEFAULT_LIMIT: usize = 50;
+/// A limit that exceeds the size of any member's journal.
+const NO_LIMIT: usize = 1_000_000;
 
 /// The options of the command.
 #[derive(Clone, Debug)]
@@ -32,16 +32,16 @@ pub struct Options {
     pub target: Target,
     /// Only entries since this timestamp or duration ago.
     pub since: Option<String>,
-    /// The members; all if there are none.
+    /// The member names; empty means all members.
     pub members: Vec<String>,
     /// The maximum number of entries; the newest are kept.
     pub limit: Option<usize>,
-    /// The format.
+    /// The output format.
     pub format: Format,
 }
 
 /// An entry of a member's journal.
-struct Told {
+struct MemberEntry {
     time: Timestamp,
     member: String,
     entry: Map<String, Value>,
@@ -51,7 +51,7 @@ struct Told {
 ///
 /// # Errors
 ///
-/// Neither the store nor the local agent names the members, or none of them answers.
+/// Neither the store nor the local agent lists the members, or no member returns a journal.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let scope = context.cluster_name(&options.target)?;
     let since = match &options.since {
@@ -59,49 +59,49 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         None => None,
     };
     let view = find_cluster(context, &options.target, &scope).await?;
-    let mut asked = members::of_role(&view, Role::Any);
-    asked.sort_by(|left, right| left.name.cmp(&right.name));
-    if let Some(unknown) = options.members.iter().find(|name| asked.iter().all(|member| member.name != name.as_str())) {
+    let mut selected = members::of_role(&view, Role::Any);
+    selected.sort_by(|left, right| left.name.cmp(&right.name));
+    if let Some(unknown) = options.members.iter().find(|name| selected.iter().all(|member| member.name != name.as_str())) {
         return Err(Failure::error(format!("{unknown} is not a member of cluster")));
     }
-    asked.retain(|member| options.members.is_empty() || options.members.iter().any(|name| member.name == name.as_str()));
+    selected.retain(|member| options.members.is_empty() || options.members.iter().any(|name| member.name == name.as_str()));
     let endpoint = match since {
-        Some(since) => format!("journal?limit={ALL}&since={since}"),
-        None => format!("journal?limit={ALL}"),
+        Some(since) => format!("journal?limit={NO_LIMIT}&since={since}"),
+        None => format!("journal?limit={NO_LIMIT}"),
     };
-    let answers = futures::future::join_all(asked.iter().map(|member| journal::read(&*context.agents, member, &endpoint))).await;
+    let responses = futures::future::join_all(selected.iter().map(|member| journal::read(&*context.agents, member, &endpoint))).await;
     let mut needs_new_leader = view.is_unlocked();
-    let mut story = Vec::new();
-    let (mut answered, mut verdicts) = (0, String::new());
-    for (member, answer) in asked.iter().zip(answers) {
+    let mut entries = Vec::new();
+    let (mut responded, mut health_lines) = (0, String::new());
+    for (member, response) in selected.iter().zip(responses) {
         if view.leader_name() == Some(&member.name) {
-            needs_new_leader = !answer.as_ref().is_ok_and(|journal| journal["health"]["status"] != "failed");
+            needs_new_leader = !response.as_ref().is_ok_and(|journal| journal["health"]["status"] != "failed");
         }
-        match answer {
+        match response {
             Ok(journal) => {
-                answered += 1;
-                verdicts.extend(verdict(member, &journal));
-                story.extend(journal["entries"].as_array().into_iter().flatten().filter_map(|entry| told(member, entry)));
+                responded += 1;
+                health_lines.extend(health_line(member, &journal));
+                entries.extend(journal["entries"].as_array().into_iter().flatten().filter_map(|entry| parse_entry(member, entry)));
             }
             Err(reason) => tracing::warn!("cannot get the journal of {}: {reason}", member.name),
         }
     }
-    if answered == 0 {
+    if responded == 0 {
         return Err(Failure::error("no member returned a journal"));
     }
     if needs_new_leader && matches!(options.format, Format::Pretty | Format::Topology) {
-        verdicts.extend(Comparison::of(&*context.agents, &scope, &view).await.advice().map(|line| line + "\n"));
+        health_lines.extend(Comparison::of(&*context.agents, &scope, &view).await.advice().map(|line| line + "\n"));
     }
     // The sort is stable, so a member's entries with equal times keep their order.
-    story.sort_by_key(|told| told.time);
-    let limit = options.limit.unwrap_or(if since.is_some() { ALL } else { USUAL_LIMIT });
-    let older = story.len().saturating_sub(limit);
-    let story = story.split_off(older);
+    entries.sort_by_key(|item| item.time);
+    let limit = options.limit.unwrap_or(if since.is_some() { NO_LIMIT } else { DEFAULT_LIMIT });
+    let older = entries.len().saturating_sub(limit);
+    let entries = entries.split_off(older);
     let text = match options.format {
-        Format::Pretty | Format::Topology => pretty(&story, older, &context.time) + &verdicts,
-        Format::Json => format!("{}\n", python::json(&data(&story))),
-        Format::Yaml => format!("{}\n", yaml::block(&data(&story))),
-        Format::Tsv => table(&story, &context.time).render(Format::Tsv, EmptyValues::Kept),
+        Format::Pretty | Format::Topology => pretty(&entries, older, &context.time) + &health_lines,
+        Format::Json => format!("{}\n", python::json(&data(&entries))),
+        Format::Yaml => format!("{}\n", yaml::block(&data(&entries))),
+        Format::Tsv => table(&entries, &context.time).render(Format::Tsv, EmptyValues::Kept),
     };
     context.console.write(&text)
 }
@@ -118,7 +118,7 @@ async fn point_in_time(context: &mut Context, target: &Target, scope: &str, text
     Ok(at.instant())
 }
 
-/// The cluster as the store shows it or, while that is down, only the members that the agent of the configuration file last saw.
+/// Reads the cluster from the store. If that fails, returns a view with only the members that the local agent last saw.
 async fn find_cluster(context: &Context, target: &Target, scope: &str) -> Result<ClusterView, Failure> {
     let failure = match async { context.open_one(target).await?.load().await }.await {
         Ok(view) => return Ok(view),
@@ -132,25 +132,25 @@ async fn find_cluster(context: &Context, target: &Target, scope: &str) -> Result
     Ok(ClusterView { members, ..ClusterView::default() })
 }
 
-/// A line about a member that is not healthy now.
-fn verdict(member: &Member, journal: &Value) -> Option<String> {
+/// Returns a line with the member's current health, or `None` if it is healthy.
+fn health_line(member: &Member, journal: &Value) -> Option<String> {
     let status = journal["health"]["status"].as_str().filter(|status| *status != "healthy")?;
     let evidence: Vec<&str> = journal["health"]["evidence"].as_array()?.iter().filter_map(Value::as_str).collect();
     Some(format!("Health of {} now: {status} ({})\n", member.name, evidence.join("; ")))
 }
 
-fn told(member: &Member, entry: &Value) -> Option<Told> {
+fn parse_entry(member: &Member, entry: &Value) -> Option<MemberEntry> {
     let entry = entry.as_object()?.clone();
     let time = text(&entry, "time").parse().ok()?;
-    Some(Told { time, member: member.name.to_string(), entry })
+    Some(MemberEntry { time, member: member.name.to_string(), entry })
 }
 
 fn text<'a>(entry: &'a Map<String, Value>, key: &str) -> &'a str {
     entry.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
-impl Told {
-    fn time_in_words(&self, time: &LocalTime) -> String {
+impl MemberEntry {
+    fn local_time(&self, time: &LocalTime) -> String {
         time.millis(self.time)
     }
 
@@ -164,7 +164,7 @@ impl Told {
         candidates.filter_map(Value::as_object).map(candidate).collect()
     }
 
-    /// The repeat count, if above one.
+    /// Formats the repeat count, or returns an empty string if the entry occurred once.
     fn repeated(&self, time: &LocalTime) -> String {
         let count = self.entry.get("count").and_then(Value::as_u64).unwrap_or(1);
         let last = text(&self.entry, "last_time").parse().ok();
@@ -178,54 +178,54 @@ impl Told {
 fn candidate(candidate: &Map<String, Value>) -> String {
     let position = candidate.get("position").map(|position| format!("at {}", python::text(position)));
     let timeline = candidate.get("timeline").map(|timeline| format!("timeline {}", python::text(timeline)));
-    let place: Vec<String> = position.into_iter().chain(timeline).collect();
-    let place = if place.is_empty() { String::new() } else { format!(" ({})", place.join(", ")) };
-    format!("{}: {}{place}", text(candidate, "member"), text(candidate, "reason"))
+    let details: Vec<String> = position.into_iter().chain(timeline).collect();
+    let details = if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) };
+    format!("{}: {}{details}", text(candidate, "member"), text(candidate, "reason"))
 }
 
-fn pretty(story: &[Told], older: usize, time: &LocalTime) -> String {
-    let width = story.iter().map(|told| told.member.chars().count()).max().unwrap_or_default();
+fn pretty(entries: &[MemberEntry], older: usize, time: &LocalTime) -> String {
+    let width = entries.iter().map(|item| item.member.chars().count()).max().unwrap_or_default();
     let mut lines = Vec::new();
     if older > 0 {
         lines.push(format!("({older} older entries; --since or --limit shows them)"));
     }
-    for told in story {
-        let begin = format!("{}  {:width$}  ", told.time_in_words(time), told.member);
-        let indent = " ".repeat(begin.chars().count());
-        lines.push(format!("{begin}{}{}", text(&told.entry, "what"), told.repeated(time)));
-        lines.extend(told.candidates().into_iter().map(|candidate| format!("{indent}- {candidate}")));
-        let facts = Some(told.facts()).filter(|facts| !facts.is_empty()).map_or_else(String::new, |facts| format!(": {facts}"));
-        lines.push(format!("{indent}{}{facts}", text(&told.entry, "rule")));
+    for item in entries {
+        let prefix = format!("{}  {:width$}  ", item.local_time(time), item.member);
+        let indent = " ".repeat(prefix.chars().count());
+        lines.push(format!("{prefix}{}{}", text(&item.entry, "what"), item.repeated(time)));
+        lines.extend(item.candidates().into_iter().map(|candidate| format!("{indent}- {candidate}")));
+        let facts = Some(item.facts()).filter(|facts| !facts.is_empty()).map_or_else(String::new, |facts| format!(": {facts}"));
+        lines.push(format!("{indent}{}{facts}", text(&item.entry, "rule")));
     }
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
-fn data(story: &[Told]) -> Value {
-    let with_member = |told: &Told| {
-        let mut entry = told.entry.clone();
-        entry.insert("reported_by".to_owned(), told.member.clone().into());
+fn data(entries: &[MemberEntry]) -> Value {
+    let with_member = |item: &MemberEntry| {
+        let mut entry = item.entry.clone();
+        entry.insert("reported_by".to_owned(), item.member.clone().into());
         Value::Object(entry)
     };
-    Value::Array(story.iter().map(with_member).collect())
+    Value::Array(entries.iter().map(with_member).collect())
 }
 
-fn table(story: &[Told], time: &LocalTime) -> Listing {
+fn table(entries: &[MemberEntry], time: &LocalTime) -> Listing {
     let headings = ["Time", "Member", "Rule", "Outcome", "Count", "What", "Candidates", "Facts"];
-    let row = |told: &Told| {
+    let row = |item: &MemberEntry| {
         vec![
-            json!(told.time_in_words(time)),
-            json!(told.member),
-            json!(text(&told.entry, "rule")),
-            json!(text(&told.entry, "outcome")),
-            told.entry.get("count").cloned().unwrap_or_default(),
-            json!(text(&told.entry, "what").replace(['\t', '\n'], " ")),
-            json!(told.candidates().join("; ").replace(['\t', '\n'], " ")),
-            json!(told.facts().replace(['\t', '\n'], " ")),
+            json!(item.local_time(time)),
+            json!(item.member),
+            json!(text(&item.entry, "rule")),
+            json!(text(&item.entry, "outcome")),
+            item.entry.get("count").cloned().unwrap_or_default(),
+            json!(text(&item.entry, "what").replace(['\t', '\n'], " ")),
+            json!(item.candidates().join("; ").replace(['\t', '\n'], " ")),
+            json!(item.facts().replace(['\t', '\n'], " ")),
         ]
     };
     Listing {
         title: String::new(),
         columns: headings.into_iter().map(|heading| (heading.into(), Align::Left)).collect(),
-        rows: story.iter().map(row).collect(),
+        rows: entries.iter().map(row).collect(),
     }
 }

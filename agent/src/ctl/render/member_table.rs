@@ -11,19 +11,19 @@ use super::topology;
 use crate::config::yaml;
 use crate::ctl::groups::{Groups, Part};
 
-/// PostgreSQL's port, which is not worth showing.
-const USUAL_PORT: u64 = 5432;
-/// A changed parameter that takes more characters is not spelled out in a table.
-const LONGEST_CHANGE: usize = 50;
+/// PostgreSQL's default port, which the table normally omits.
+const DEFAULT_PORT: u64 = 5432;
+/// The maximum length of a pending parameter change in a drawn table. A longer one is shown without its values.
+const MAX_CHANGE_LENGTH: usize = 50;
 
-/// What the table shows.
+/// The display options of the member table.
 #[derive(Clone, Copy, Debug)]
 pub struct Shown<'a> {
     /// The cluster's name.
     pub name: &'a str,
     /// Whether restarts and tags are shown even if there are none.
     pub extended: bool,
-    /// The format.
+    /// The output format.
     pub format: Format,
 }
 
@@ -71,7 +71,7 @@ impl Field {
         }
     }
 
-    /// Whether the member has something to show in a column that is only there on demand.
+    /// Whether `member` has a value for this column. Always true for a column that is not optional.
     fn is_set_for(self, member: &MemberSummary) -> bool {
         match self {
             Self::PendingRestart => member.pending_restart,
@@ -83,7 +83,7 @@ impl Field {
     }
 }
 
-/// The table of one cluster as text, footer included.
+/// Renders the member table of one cluster, including its footer.
 pub fn render(groups: &Groups, shown: Shown<'_>) -> String {
     render_site(groups, shown, None)
 }
@@ -96,9 +96,9 @@ pub(crate) fn render_site(groups: &Groups, shown: Shown<'_>, site: Option<&str>)
         summary.members.retain(|member| site.is_none() || site_of(*group, member) == site);
     }
     let sites: BTreeSet<_> = groups.views.values().flat_map(|view| &view.members).map(|member| member.record.site()).collect();
-    let everybody: Vec<&MemberSummary> = summaries.iter().flat_map(|(_, summary)| &summary.members).collect();
-    let fields = fields(&everybody, groups.part, shown, sites.len() > 1);
-    let with_port = ports_matter(&everybody);
+    let all_members: Vec<&MemberSummary> = summaries.iter().flat_map(|(_, summary)| &summary.members).collect();
+    let fields = fields(&all_members, groups.part, shown, sites.len() > 1);
+    let with_port = needs_ports(&all_members);
     let mut rows = Vec::new();
     for (group, summary) in &summaries {
         let members = match shown.format {
@@ -106,7 +106,7 @@ pub(crate) fn render_site(groups: &Groups, shown: Shown<'_>, site: Option<&str>)
             _ => summary.members.clone(),
         };
         for member in &members {
-            // The topology prefixes the names of replicas.
+            // The topology format prefixes the names of replicas, so find the original member to look up its site.
             let original = summary.members.iter().filter(|it| member.name == it.name || member.name.ends_with(&format!("+ {}", it.name)));
             let site = original.max_by_key(|it| it.name.len()).and_then(|original| site_of(*group, original));
             rows.push(fields.iter().map(|field| cell(*field, (*group, site), member, shown, with_port)).collect());
@@ -130,7 +130,7 @@ pub(crate) fn render_site(groups: &Groups, shown: Shown<'_>, site: Option<&str>)
     text
 }
 
-fn fields(everybody: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_differ: bool) -> Vec<Field> {
+fn fields(all_members: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_differ: bool) -> Vec<Field> {
     use Field::*;
     let mut fields = Vec::new();
     if !shown.format.is_drawn() {
@@ -139,13 +139,13 @@ fn fields(everybody: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_diff
     if sites_differ {
         fields.push(Site);
     }
-    // In a table the title has the only group.
+    // A drawn table of a single group shows the group in its title instead.
     if part == Part::AllGroups || (part != Part::Whole && !shown.format.is_drawn()) {
         fields.push(Group);
     }
     fields.extend([Member, Host, Role, State, Timeline, ReceiveLsn, ReceiveLag, ReplayLsn, ReplayLag]);
     for field in [PendingRestart, PendingRestartReason, ScheduledRestart, Tags] {
-        let known_hosts = || everybody.iter().filter(|member| member.address.is_some());
+        let known_hosts = || all_members.iter().filter(|member| member.address.is_some());
         if shown.extended || known_hosts().any(|member| field.is_set_for(member)) {
             fields.push(field);
         }
@@ -154,10 +154,10 @@ fn fields(everybody: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_diff
 }
 
 /// Whether to show ports: a member has a non-default one, or two members share a host.
-fn ports_matter(everybody: &[&MemberSummary]) -> bool {
+fn needs_ports(all_members: &[&MemberSummary]) -> bool {
     let mut hosts = BTreeSet::new();
-    let mut addresses = everybody.iter().filter_map(|member| member.address.as_ref());
-    addresses.any(|(host, port)| *port != USUAL_PORT || !hosts.insert(host))
+    let mut addresses = all_members.iter().filter_map(|member| member.address.as_ref());
+    addresses.any(|(host, port)| *port != DEFAULT_PORT || !hosts.insert(host))
 }
 
 fn cell(field: Field, (group, site): (u32, Option<&str>), member: &MemberSummary, shown: Shown<'_>, with_port: bool) -> Value {
@@ -187,7 +187,7 @@ fn cell(field: Field, (group, site): (u32, Option<&str>), member: &MemberSummary
     }
 }
 
-/// The cells of position and lag.
+/// The LSN and lag cells, for the received and the replayed position.
 struct Positions {
     receive: (Value, Value),
     replay: (Value, Value),
@@ -195,13 +195,13 @@ struct Positions {
 
 impl Positions {
     fn of(member: &MemberSummary) -> Self {
-        let nothing = || (json!(""), json!(""));
-        let Some(known) = &member.positions else { return Self { receive: nothing(), replay: nothing() } };
-        let cells = |place: &Option<Place>| match place {
-            Some(place) => (json!(place.lsn), json!(megabytes(place.lag))),
+        let empty = || (json!(""), json!(""));
+        let Some(known) = &member.positions else { return Self { receive: empty(), replay: empty() } };
+        let cells = |position: &Option<Place>| match position {
+            Some(position) => (json!(position.lsn), json!(megabytes(position.lag))),
             None => (json!("unknown"), json!("")),
         };
-        // Members of old versions publish one position; their state tells which one it is.
+        // Members of old versions publish a single position: the received one while they stream, and otherwise the replayed one.
         match (&known.receive, &known.replay, &known.plain) {
             (None, None, plain @ Some(_)) if member.state == "streaming" => Self { receive: cells(plain), replay: cells(&None) },
             (None, None, plain @ Some(_)) => Self { receive: cells(&None), replay: cells(plain) },
@@ -210,7 +210,7 @@ impl Positions {
     }
 }
 
-/// Bytes as megabytes, half rounded to even.
+/// Converts bytes to megabytes, rounding half to even.
 fn megabytes(bytes: u64) -> u64 {
     const MEGABYTE: u64 = 1024 * 1024;
     let (whole, rest) = (bytes / MEGABYTE, bytes % MEGABYTE);
@@ -224,22 +224,22 @@ fn megabytes(bytes: u64) -> u64 {
 fn changes(member: &MemberSummary, format: Format) -> String {
     let line = |Change { name, old, new }: &Change| {
         let text = format!("{name}: {old}->{new}");
-        let too_long = format.is_drawn() && text.chars().count() > LONGEST_CHANGE;
+        let too_long = format.is_drawn() && text.chars().count() > MAX_CHANGE_LENGTH;
         if too_long { format!("{name}: [hidden - too long]") } else { text }
     };
     member.changes.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// `sync_standby` as `Sync Standby`.
-fn role(word: &str) -> String {
-    let capital = |part: &str| {
+/// Formats a role for display: `sync_standby` becomes `Sync Standby`.
+fn role(name: &str) -> String {
+    let capitalize = |part: &str| {
         let mut part = part.to_owned();
         if let Some(first) = part.get_mut(..1) {
             first.make_ascii_uppercase();
         }
         part
     };
-    word.split('_').map(capital).collect::<Vec<_>>().join(" ")
+    name.split('_').map(capitalize).collect::<Vec<_>>().join(" ")
 }
 
 fn scheduled_restart(restart: &Map<String, Value>) -> String {
@@ -284,9 +284,9 @@ fn footer(paused: bool, switchover: Option<&super::summary::PlannedSwitchover>) 
     }
     if let Some(switchover) = switchover {
         text.push_str(&format!(" Switchover scheduled at: {}\n", switchover.at));
-        for (word, name) in [("from", &switchover.from), ("to", &switchover.to)] {
+        for (label, name) in [("from", &switchover.from), ("to", &switchover.to)] {
             if let Some(name) = name {
-                text.push_str(&format!("{word:>24}: {name}\n"));
+                text.push_str(&format!("{label:>24}: {name}\n"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The output formats that lists share.
+//! The output formats shared by all commands that print rows.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use super::table::{Align, Column, Table};
 use crate::config::yaml;
 use crate::format::python;
 
-/// How a list is printed.
+/// The output format of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
     /// A table.
@@ -16,7 +16,7 @@ pub enum Format {
     Pretty,
     /// The same table, with the members as a tree.
     Topology,
-    /// Values separated by tabs.
+    /// Tab-separated values.
     Tsv,
     /// One line of JSON.
     Json,
@@ -25,7 +25,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Whether it is a table for people, with a title and a footer.
+    /// Whether this is a human-readable table, with a title and a footer.
     pub fn is_drawn(self) -> bool {
         matches!(self, Self::Pretty | Self::Topology)
     }
@@ -34,25 +34,25 @@ impl Format {
 /// Whether empty strings appear in JSON and YAML.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EmptyValues {
-    /// They do.
+    /// Empty strings are printed.
     Kept,
-    /// They and their keys are left out.
+    /// Empty strings and their keys are omitted.
     LeftOut,
 }
 
-/// Rows of values below headings.
+/// Rows of values with column headings.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// The title of a drawn table.
     pub title: String,
     /// Headings and their alignment. If empty, no header is printed.
     pub columns: Vec<(Cow<'static, str>, Align)>,
-    /// One value for each column.
+    /// The rows, each with one value per column.
     pub rows: Vec<Vec<Value>>,
 }
 
 impl Listing {
-    /// The list as text, ending in a newline.
+    /// Renders the listing as text that ends in a newline.
     pub fn render(&self, format: Format, empty: EmptyValues) -> String {
         match format {
             Format::Pretty | Format::Topology => self.draw(),
@@ -64,7 +64,7 @@ impl Listing {
 
     fn draw(&self) -> String {
         let column = |(heading, align): &(Cow<'static, str>, Align)| Column { heading: heading.to_string(), align: *align };
-        // Columns without names are numbered, as nothing else tells them apart.
+        // Without headings, the columns are numbered to distinguish them.
         let numbered = |index| Column { heading: format!("Field {}", index + 1), align: Align::Left };
         let columns = match self.rows.first() {
             Some(row) if self.columns.is_empty() => (0..row.len()).map(numbered).collect(),
@@ -74,7 +74,7 @@ impl Listing {
             .draw()
     }
 
-    /// One line for the headings, and one for each row, with `delimiter` between the values.
+    /// Renders a heading line and one line per row, with `delimiter` between the values.
     pub fn separated_by(&self, delimiter: &str) -> String {
         let mut text = String::new();
         if !self.columns.is_empty() {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_has_its_own_text_in_every_format() {
+    fn empty_listing_renders_in_every_format() {
         let empty = listing(Vec::new());
         for (format, text) in [
             (Format::Pretty, "+----+--------+\n| TL | Reason |\n+----+--------+\n+----+--------+\n"),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_values_are_kept_or_left_out() {
+    fn empty_values_are_kept_or_omitted() {
         let listing = listing(vec![vec![json!(1), json!("")]]);
         assert_eq!(listing.render(Format::Json, EmptyValues::Kept), "[{\"TL\": 1, \"Reason\": \"\"}]\n");
         assert_eq!(listing.render(Format::Json, EmptyValues::LeftOut), "[{\"TL\": 1}]\n");

@@ -9,12 +9,12 @@ use crate::format::cluster_json::{Modes, cluster_json};
 use crate::format::python;
 use crate::format::status_json::config_of;
 
-/// What is to be shown of one cluster, or of one group of a Citus cluster.
+/// The displayed state of one cluster, or of one group of a Citus cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// The members, sorted by name.
     pub members: Vec<MemberSummary>,
-    /// Whether it is in maintenance mode.
+    /// Whether the cluster is in maintenance mode.
     pub paused: bool,
     /// The scheduled switchover.
     pub switchover: Option<PlannedSwitchover>,
@@ -23,7 +23,7 @@ pub struct Summary {
 /// A scheduled switchover.
 #[derive(Clone, Debug)]
 pub struct PlannedSwitchover {
-    /// When, ISO 8601.
+    /// The scheduled time in ISO 8601.
     pub at: String,
     /// The node to step down, if named.
     pub from: Option<String>,
@@ -34,28 +34,28 @@ pub struct PlannedSwitchover {
 /// A WAL position and its lag behind the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The position as PostgreSQL writes it.
+    /// The position in PostgreSQL's LSN format.
     pub lsn: String,
-    /// How far behind the leader's last known position, in bytes.
+    /// The lag behind the leader's last known position, in bytes.
     pub lag: u64,
 }
 
-/// One member.
+/// The displayed state of one member.
 #[derive(Clone, Debug)]
 pub struct MemberSummary {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// What it is: `leader`, `standby_leader`, `sync_standby`, `quorum_standby` or `replica`.
+    /// The role: `leader`, `standby_leader`, `sync_standby`, `quorum_standby` or `replica`.
     pub role: String,
     /// The server state; empty if unknown.
     pub state: String,
-    /// Where PostgreSQL listens, if known.
+    /// The host and port of PostgreSQL, if known.
     pub address: Option<(String, u64)>,
     /// The timeline; null if it is not published.
     pub timeline: Value,
-    /// The positions of a member that does not lead; `None` for the leader.
+    /// The WAL positions of a standby; `None` for the leader.
     pub positions: Option<Positions>,
-    /// Whether a parameter waits for a restart.
+    /// Whether a parameter change requires a restart.
     pub pending_restart: bool,
     /// The parameters with a pending restart.
     pub changes: Vec<Change>,
@@ -65,12 +65,12 @@ pub struct MemberSummary {
     pub tags: Map<String, Value>,
 }
 
-/// A parameter that waits for a restart.
+/// A parameter change that requires a restart.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The parameter.
+    /// The parameter's name.
     pub name: String,
-    /// The value in force.
+    /// The current value.
     pub old: String,
     /// The configured value.
     pub new: String,
@@ -79,16 +79,16 @@ pub struct Change {
 /// The WAL positions that a standby publishes.
 #[derive(Clone, Debug, Default)]
 pub struct Positions {
-    /// Received.
+    /// The received position.
     pub receive: Option<Place>,
-    /// Replayed.
+    /// The replayed position.
     pub replay: Option<Place>,
-    /// The only one that members of old versions publish.
+    /// The single position that members of old versions publish.
     pub plain: Option<Place>,
 }
 
 impl Summary {
-    /// Reads the view.
+    /// Builds the summary of `view`.
     pub fn of(view: &ClusterView) -> Self {
         let cluster = cluster_json(view, Modes::of_view(view, Modes::default()));
         let members = cluster.get("members").and_then(Value::as_array);
@@ -106,12 +106,12 @@ impl Summary {
 }
 
 impl MemberSummary {
-    /// Whether it holds the lock.
+    /// Whether the member holds the leader lock.
     pub fn leads(&self) -> bool {
         matches!(self.role.as_str(), "leader" | "standby_leader")
     }
 
-    /// The member to stream from, if it is tagged so.
+    /// Returns the upstream member named by the `replicatefrom` tag.
     pub fn replicate_from(&self) -> Option<&str> {
         self.tags.get("replicatefrom").and_then(Value::as_str)
     }
@@ -122,11 +122,11 @@ impl MemberSummary {
             let value = |key: &str| change.get(key).map(python::text).unwrap_or_default();
             Change { name: name.clone(), old: value("old_value"), new: value("new_value") }
         };
-        let place = |prefix: &str| {
+        let position = |prefix: &str| {
             let lag = member.get(&format!("{prefix}lag")).and_then(Value::as_u64)?;
             Some(Place { lsn: text(member, &format!("{prefix}lsn"))?, lag })
         };
-        let positions = || Positions { receive: place("receive_"), replay: place("replay_"), plain: place("") };
+        let positions = || Positions { receive: position("receive_"), replay: position("replay_"), plain: position("") };
         Self {
             name: text(member, "name").unwrap_or_default(),
             role: text(member, "role").unwrap_or_default(),
@@ -146,7 +146,7 @@ fn text(object: &Map<String, Value>, key: &str) -> Option<String> {
     object.get(key).and_then(Value::as_str).map(str::to_owned)
 }
 
-/// The cluster-wide settings; from an unusable configuration, those that can be read.
+/// Returns the cluster-wide settings. If the configuration's timings are invalid, returns the defaults with its modes.
 pub fn modes(view: &ClusterView) -> GlobalConfig {
     config_of(view)
 }

@@ -15,9 +15,9 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 /// The alignment of a column and its heading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Align {
-    /// Text.
+    /// Left-aligned, for text.
     Left,
-    /// Numbers and positions.
+    /// Right-aligned, for numbers and WAL positions.
     Right,
 }
 
@@ -30,10 +30,10 @@ pub struct Column {
     pub align: Align,
 }
 
-/// A table to be drawn. A cell may have several lines; then every row is closed by a line.
+/// A table to draw. If any cell has several lines, a horizontal rule follows every row.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
-    /// Written over the top line, after its first character.
+    /// The title, which overwrites the top border from its second character.
     pub title: String,
     /// The columns.
     pub columns: Vec<Column>,
@@ -42,13 +42,13 @@ pub struct Table {
 }
 
 impl Table {
-    /// Draws the table. Ends in a newline.
+    /// Draws the table as text that ends in a newline.
     pub fn draw(&self) -> String {
         let widths = self.widths();
         let rule = rule(&widths);
         let between_rows = self.rows.iter().flatten().any(|cell| cell.contains('\n'));
 
-        let mut text = write_over(&rule, &self.title);
+        let mut text = overlay_title(&rule, &self.title);
         text.push('\n');
         self.draw_line(&mut text, &widths, |index| &self.columns[index].heading);
         text.push_str(&rule);
@@ -107,14 +107,14 @@ fn rule(widths: &[usize]) -> String {
     rule
 }
 
-/// Puts `title` over the line, after its first and before its last character.
-fn write_over(rule: &str, title: &str) -> String {
-    let room = rule.len().saturating_sub(2);
+/// Overlays `title` on the border `rule`, truncating the title so that both corners remain.
+fn overlay_title(rule: &str, title: &str) -> String {
+    let max_width = rule.len().saturating_sub(2);
     let mut used = 0;
     let mut text = String::from("+");
     for character in title.chars() {
         let width = character.width().unwrap_or(0);
-        if used + width > room {
+        if used + width > max_width {
             break;
         }
         used += width;
@@ -135,31 +135,31 @@ mod tests {
     }
 
     #[test]
-    fn cells_and_headings_lean_to_the_side_of_their_column() {
+    fn cells_and_headings_follow_column_alignment() {
         let drawn = table("", &[("Member", Align::Left), ("TL", Align::Right)], &[&["a", "1"], &["bb", "10"]]);
         assert_eq!(drawn, "+--------+----+\n| Member | TL |\n+--------+----+\n| a      |  1 |\n| bb     | 10 |\n+--------+----+\n");
     }
 
     #[test]
-    fn a_table_without_rows_has_its_heading_between_lines() {
+    fn empty_table_has_heading_and_borders() {
         assert_eq!(table("", &[("A", Align::Left)], &[]), "+---+\n| A |\n+---+\n+---+\n");
     }
 
     #[test]
-    fn a_title_is_cut_where_the_table_ends() {
+    fn title_is_truncated_to_table_width() {
         let drawn = table(" Cluster: demo (1) ", &[("Member", Align::Left)], &[]);
         assert_eq!(drawn.lines().next(), Some("+ Cluster+"));
     }
 
     #[test]
-    fn a_cell_of_several_lines_makes_a_line_after_every_row() {
+    fn multiline_cell_adds_rule_after_every_row() {
         let drawn = table("", &[("M", Align::Left), ("T", Align::Left)], &[&["a", "x: 1\ny: 2"], &["b", ""]]);
         let expected = "+---+------+\n| M | T    |\n+---+------+\n| a | x: 1 |\n|   | y: 2 |\n+---+------+\n| b |      |\n+---+------+\n";
         assert_eq!(drawn, expected);
     }
 
     #[test]
-    fn names_that_are_not_ascii_do_not_shift_the_borders() {
+    fn non_ascii_names_keep_borders_aligned() {
         let drawn = table(
             " Cluster: größe ",
             &[("Member", Align::Left), ("State", Align::Left)],

@@ -19,12 +19,12 @@ pub fn arrange(members: Vec<MemberSummary>) -> Vec<MemberSummary> {
             children.entry(parents.get(&member.name).cloned()).or_default().push(member);
         }
     }
-    // Depth first; the stack holds what is still to be placed, the next one on top.
-    let mut waiting: Vec<_> = children.remove(&None).unwrap_or_default().into_iter().map(|member| (1, member)).collect();
-    waiting.reverse();
-    while let Some((level, mut member)) = waiting.pop() {
+    // Depth-first traversal, with the next member to output on top of the stack.
+    let mut stack: Vec<_> = children.remove(&None).unwrap_or_default().into_iter().map(|member| (1, member)).collect();
+    stack.reverse();
+    while let Some((level, mut member)) = stack.pop() {
         let below = children.remove(&Some(member.name.clone())).unwrap_or_default();
-        waiting.extend(below.into_iter().rev().map(|child| (level + 1, child)));
+        stack.extend(below.into_iter().rev().map(|child| (level + 1, child)));
         member.name = format!("{}+ {}", "  ".repeat(level - 1), member.name);
         arranged.push(member);
     }
@@ -34,16 +34,16 @@ pub fn arrange(members: Vec<MemberSummary>) -> Vec<MemberSummary> {
 /// Maps each cascading member to its upstream replica.
 fn parents(members: &[MemberSummary]) -> BTreeMap<String, String> {
     let replicas: BTreeSet<&str> = members.iter().filter(|member| !member.leads()).map(|member| member.name.as_str()).collect();
-    let wanted: BTreeMap<&str, &str> = members
+    let upstreams: BTreeMap<&str, &str> = members
         .iter()
         .filter(|member| !member.leads())
         .filter_map(|member| Some((member.name.as_str(), member.replicate_from()?)))
         .filter(|(name, parent)| name != parent && replicas.contains(parent))
         .collect();
-    let in_circle = |name: &str| {
+    let in_cycle = |name: &str| {
         let mut seen = BTreeSet::new();
         let mut at = name;
-        while let Some(next) = wanted.get(at) {
+        while let Some(next) = upstreams.get(at) {
             if *next == name {
                 return true;
             }
@@ -54,7 +54,7 @@ fn parents(members: &[MemberSummary]) -> BTreeMap<String, String> {
         }
         false
     };
-    wanted.iter().filter(|(name, _)| !in_circle(name)).map(|(name, parent)| ((*name).to_owned(), (*parent).to_owned())).collect()
+    upstreams.iter().filter(|(name, _)| !in_cycle(name)).map(|(name, parent)| ((*name).to_owned(), (*parent).to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_hang_below_the_one_that_they_stream_from() {
+    fn cascading_replicas_are_nested_under_their_upstream() {
         let keys = [
             ("leader", "b"),
             ("members/a", r#"{"tags":{"replicatefrom":"c"}}"#),
@@ -82,13 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn without_leader_everybody_is_on_the_first_level() {
+    fn members_are_at_first_level_without_leader() {
         assert_eq!(names(&[("members/a", "{}"), ("members/b", "{}")]), ["+ a", "+ b"]);
     }
 
     /// Must hold: circles
     #[test]
-    fn members_that_name_each_other_are_still_shown() {
+    fn members_in_replicatefrom_cycle_are_shown() {
         let keys = [
             ("leader", "pg0"),
             ("members/pg0", "{}"),

@@ -19,9 +19,9 @@ fn file(text: &str) -> (tempfile::TempDir, Global) {
 
 /// Must hold: `--config-file`
 #[test]
-fn a_full_agent_configuration_is_fine_and_variables_override_it() {
+fn agent_config_is_accepted_and_variables_override_it() {
     let (_directory, global) = file("scope: demo\nretry_timeout: 5\netcd3:\n  hosts: [a:2379, b:2379]\npostgresql: nonsense\n");
-    let config = load(&global, environment(&[("PATRONI_SCOPE", "other")])).expect("it can be read");
+    let config = load(&global, environment(&[("PATRONI_SCOPE", "other")])).expect("the configuration loads");
     let settings = Settings::of(&config);
     assert_eq!(settings.scope.as_deref(), Some("other"));
     assert_eq!(settings.patience(), Duration::from_secs(10));
@@ -30,7 +30,7 @@ fn a_full_agent_configuration_is_fine_and_variables_override_it() {
 }
 
 #[test]
-fn a_named_file_must_be_there() {
+fn missing_config_file_is_an_error() {
     let global = Global { config_file: Some("/nowhere/patroni.yml".into()), ..Global::default() };
     assert_eq!(
         load(&global, Environment::empty()).map(|_| ()).map_err(|failure| failure.to_string()),
@@ -42,18 +42,18 @@ fn a_named_file_must_be_there() {
 
 /// Must hold: T1-2, `--dcs-url`
 #[test]
-fn the_store_on_the_command_line_wins() {
+fn dcs_url_overrides_configured_store() {
     let (_directory, mut global) = file("scope: demo\nnamespace: old\nconsul: {host: x}\n");
     global.dcs_url = Some("etcd3://h:2379/ns".to_owned());
-    let config = load(&global, Environment::empty()).expect("it can be read");
+    let config = load(&global, Environment::empty()).expect("the configuration loads");
     let store = config.store_for_control_tool().expect("a store");
     assert_eq!((store.section, store.namespace.as_deref(), store.scope.as_str()), ("etcd3", Some("/ns"), "demo"));
 }
 
 #[test]
-fn without_any_store_the_message_has_its_two_lines() {
+fn missing_store_error_lists_available_implementations() {
     let (_directory, global) = file("scope: demo\n");
-    let config = load(&global, Environment::empty()).expect("it can be read");
+    let config = load(&global, Environment::empty()).expect("the configuration loads");
     let failure = config.store_for_control_tool().map(|_| ()).map_err(|error| super::unusable(&error)).expect_err("no store");
     let message = failure.to_string();
     assert!(
@@ -63,7 +63,7 @@ fn without_any_store_the_message_has_its_two_lines() {
 }
 
 #[test]
-fn citus_is_noticed_with_its_group_if_the_section_is_complete() {
+fn citus_is_enabled_only_by_complete_section() {
     for (section, variables, expected) in [
         ("citus: {group: 1, database: x}", &[][..], (true, Some(1))),
         ("citus: {database: x}", &[("PATRONI_CITUS_GROUP", "2")], (true, Some(2))),
@@ -71,20 +71,21 @@ fn citus_is_noticed_with_its_group_if_the_section_is_complete() {
         ("", &[("PATRONI_CITUS_GROUP", "2")], (false, None)),
     ] {
         let (_directory, global) = file(&format!("scope: demo\n{section}\n"));
-        let settings = Settings::of(&load(&global, environment(variables)).expect("it can be read"));
+        let settings = Settings::of(&load(&global, environment(variables)).expect("the configuration loads"));
         assert_eq!((settings.citus, settings.citus_group), expected, "{section} {variables:?}");
     }
 }
 
 #[test]
-fn messages_name_the_store_without_its_password() {
+fn store_description_hides_password() {
     let tree = serde_json::json!({"etcd3": {"url": "https://root:geheim@h:2379"}});
     assert_eq!(crate::control::settings::servers(tree.as_object().expect("a mapping"), &["etcd3"]), "etcd3 at https://***@h:2379");
 }
 
+/// The service's file is read only if no other file, URL or variable names a store.
 #[test]
-fn the_installed_file_is_used_only_if_nothing_else_names_a_store() {
-    if super::usual_files().iter().any(|file| file.exists()) {
+fn installed_config_is_used_only_as_fallback() {
+    if super::default_files().iter().any(|file| file.exists()) {
         return;
     }
     let installed = tempfile::tempdir().expect("a temporary directory");
@@ -92,19 +93,20 @@ fn the_installed_file_is_used_only_if_nothing_else_names_a_store() {
         let config = super::load_with(&crate::builtin_stores(), global, environment(variables), Some(installed.path()));
         config.map(|config| Settings::of(&config).scope.unwrap_or_default()).map_err(|failure| failure.to_string())
     };
-    let nothing = Global::default();
-    assert_eq!(scope(&nothing, &[]).as_deref(), Ok(""));
+    let no_options = Global::default();
+    assert_eq!(scope(&no_options, &[]).as_deref(), Ok(""));
     for name in ["router", "patroni"] {
-        fs::write(installed.path().join(format!("{name}.yml")), format!("scope: {name}\netcd3: {{host: a}}\n")).expect("it is writable");
-        assert_eq!(scope(&nothing, &[]).as_deref(), Ok(name));
+        fs::write(installed.path().join(format!("{name}.yml")), format!("scope: {name}\netcd3: {{host: a}}\n"))
+            .expect("the directory is writable");
+        assert_eq!(scope(&no_options, &[]).as_deref(), Ok(name));
     }
-    assert_eq!(scope(&nothing, &[("PATRONI_ETCD3_HOST", "b")]).as_deref(), Ok(""));
+    assert_eq!(scope(&no_options, &[("PATRONI_ETCD3_HOST", "b")]).as_deref(), Ok(""));
     assert_eq!(scope(&Global { dcs_url: Some("etcd3://b".to_owned()), ..Global::default() }, &[]).as_deref(), Ok(""));
     let (_directory, named) = file("scope: named\n");
     assert_eq!(scope(&named, &[]).as_deref(), Ok("named"));
 
-    // Even root cannot open a link to itself.
+    // Even root cannot open a symlink that points to itself.
     let unreadable = installed.path().join("patroni.yml");
-    fs::remove_file(&unreadable).and_then(|()| std::os::unix::fs::symlink(&unreadable, &unreadable)).expect("it is writable");
-    assert!(scope(&nothing, &[]).is_err_and(|message| message.contains("patroni.yml") && message.contains("sudo -u postgres")));
+    fs::remove_file(&unreadable).and_then(|()| std::os::unix::fs::symlink(&unreadable, &unreadable)).expect("the directory is writable");
+    assert!(scope(&no_options, &[]).is_err_and(|message| message.contains("patroni.yml") && message.contains("sudo -u postgres")));
 }

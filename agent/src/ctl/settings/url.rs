@@ -1,13 +1,13 @@
-//! `-d [SCHEME://][HOST][:PORT][/NAMESPACE]`: a store on the command line.
+//! Parses the store URL of `-d [SCHEME://][HOST][:PORT][/NAMESPACE]`.
 
 use dcs_core::registry::{OpenError, Registry, StoreConfig, StoreUrl};
 
 use crate::console::failure::Failure;
 
-/// Without a scheme the port decides. Any other port means `etcd`, as it does for Patroni.
+/// The scheme that each port implies if the URL has none. Any other port implies `etcd`, as in Patroni.
 const SCHEMES: [(&str, u16); 3] = [("zookeeper", 2181), ("exhibitor", 8181), ("consul", 8500)];
 
-/// Reads the URL. Unlike a [`StoreUrl`] it may lack the scheme, and credentials before the host are ignored.
+/// Parses `url`. Unlike a [`StoreUrl`] it may lack the scheme, and credentials before the host are ignored.
 ///
 /// # Errors
 ///
@@ -16,12 +16,12 @@ pub(super) fn parse(registry: &Registry, url: &str) -> Result<StoreConfig, Failu
     let failure = |error: OpenError| Failure::error(error.message);
     let (scheme, rest) = url.split_once("//").filter(|(scheme, _)| !scheme.contains(['?', '@'])).unwrap_or(("", url));
     let address = rest.split('?').next().unwrap_or_default();
-    let host_begins = address.rfind('@').filter(|at| !address[..*at].contains('/')).map_or(0, |at| at + 1);
-    let rest = &rest[host_begins..];
+    let host_start = address.rfind('@').filter(|at| !address[..*at].contains('/')).map_or(0, |at| at + 1);
+    let rest = &rest[host_start..];
     let scheme = match scheme.strip_suffix(':').unwrap_or(scheme) {
         "" => {
             let port = StoreUrl::parse(&format!("etcd://{rest}")).map_err(failure)?.hosts.first().and_then(|(_, port)| *port);
-            SCHEMES.iter().find(|(_, usual)| port == Some(*usual)).map_or("etcd", |(scheme, _)| scheme)
+            SCHEMES.iter().find(|(_, default_port)| port == Some(*default_port)).map_or("etcd", |(scheme, _)| scheme)
         }
         scheme => scheme,
     };
@@ -49,7 +49,7 @@ mod tests {
 
     /// Must hold: T1-2
     #[test]
-    fn every_part_has_a_default() {
+    fn missing_url_parts_get_defaults() {
         for (url, expected) in [
             ("", json!({"etcd": {"host": "localhost:2379"}})),
             ("etcd://:2399", json!({"etcd": {"host": "localhost:2399"}})),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_url_takes_the_place_of_all_stores() {
+    fn url_replaces_all_configured_stores() {
         let file = json!({"kubernetes": {}, "etcd3": {"host": "x"}, "raft": {}, "namespace": "a", "scope": "s"});
         let config = LocalConfig::empty().changed(|tree| tree.clone_from(file.as_object().expect("an object")));
         let tree = Value::from(config.with_store(parse("etcd3://y").expect("a store")).tree().clone());
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_store_is_refused() {
+    fn invalid_store_url_is_rejected() {
         let message = |url| parse(url).map(|_| ()).map_err(|failure| failure.to_string());
         assert_eq!(message("redis://h"), Err("Unknown dcs scheme: redis".to_owned()));
         assert_eq!(message("etcd3://h:x"), Err("The port `x` in `etcd3://h:x` is not a port".to_owned()));

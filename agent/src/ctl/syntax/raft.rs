@@ -12,7 +12,7 @@ pub(crate) struct TypedRaft {
 }
 
 impl TypedRaft {
-    /// The arguments that denote a node.
+    /// Returns the arguments that identify a node.
     pub(crate) fn nodes_mut(&mut self) -> Vec<&mut String> {
         match &mut self.command {
             RaftCommand::Add(TypedAdd { node, .. }) | RaftCommand::Remove(TypedRemove { node, .. }) => vec![node],

@@ -17,47 +17,47 @@ pub(crate) fn is_answer(error: &clap::Error) -> bool {
 
 /// Converts a clap error to a failure.
 pub(crate) fn failure(program: &str, arguments: &[OsString], error: &clap::Error) -> Failure {
-    let tool = definition(program);
-    // Such an option stops parsing before the usage line is known.
-    if let Some(message) = wrong_use_of_an_option(arguments, error) {
+    let root = definition(program);
+    // These errors stop parsing before the command is known, so they have no usage line.
+    if let Some(message) = option_value_error(arguments, error) {
         return Failure::Usage { usage: String::new(), command: program.to_owned(), message };
     }
-    match command_of(program, arguments, error, &tool) {
+    match command_of(program, arguments, error, &root) {
         Some(command) => of_command(program, command.get_name(), message(error, command)),
-        None => Failure::Usage { usage: usage_line(program, None), command: program.to_owned(), message: message(error, &tool) },
+        None => Failure::Usage { usage: usage_line(program, None), command: program.to_owned(), message: message(error, &root) },
     }
 }
 
-/// The command whose arguments are wrong; none if those of the tool itself are.
-fn command_of<'t>(program: &str, arguments: &[OsString], error: &clap::Error, tool: &'t clap::Command) -> Option<&'t clap::Command> {
+/// Returns the subcommand whose arguments are invalid, or `None` if the error is in the top-level arguments.
+fn command_of<'t>(program: &str, arguments: &[OsString], error: &clap::Error, root: &'t clap::Command) -> Option<&'t clap::Command> {
     if let Some(ContextValue::StyledStr(usage)) = error.get(ContextKind::Usage) {
         let usage = usage.to_string();
-        return tool.find_subcommand(usage.strip_prefix(&format!("Usage: {program} "))?.split(' ').next()?);
+        return root.find_subcommand(usage.strip_prefix(&format!("Usage: {program} "))?.split(' ').next()?);
     }
-    // Values of the tool's own options are never wrong, so it is the first command that was typed.
-    arguments.iter().skip(1).filter_map(|argument| argument.to_str()).find_map(|word| tool.find_subcommand(word))
+    // Global options accept any value, so the error belongs to the first subcommand on the command line.
+    arguments.iter().skip(1).filter_map(|argument| argument.to_str()).find_map(|word| root.find_subcommand(word))
 }
 
-/// A failure of one command's arguments.
+/// Returns a usage error for the subcommand `command`.
 pub(crate) fn of_command(program: &str, command: &str, message: String) -> Failure {
     Failure::Usage { usage: usage_line(program, Some(command)), command: format!("{program} {command}"), message }
 }
 
 fn usage_line(program: &str, command: Option<&str>) -> String {
-    let mut tool = definition(program);
-    let named = match command.and_then(|name| tool.find_subcommand_mut(name)) {
+    let mut root = definition(program);
+    let named = match command.and_then(|name| root.find_subcommand_mut(name)) {
         Some(command) => {
             let name = format!("{program} {}", command.get_name());
             command.clone().bin_name(name)
         }
-        None => tool,
+        None => root,
     };
-    // Arguments without brackets, as Patroni's tool shows them.
+    // Show arguments without angle brackets, as `patronictl` does.
     let usage = named.clone().render_usage().to_string().replace("<COMMAND>", "COMMAND [ARGS]...").replace(['<', '>'], "");
     wrapped(&usage, &format!("Usage: {program} {}", command.map(|name| format!("{name} ")).unwrap_or_default()))
 }
 
-/// Breaks a long usage line where Patroni's tool does, and indents what follows as far as `prefix` reaches.
+/// Wraps a long usage line where `patronictl` does, and indents the continuation lines by the width of `prefix`.
 fn wrapped(usage: &str, prefix: &str) -> String {
     const WIDTH: usize = 78;
     let mut lines = String::from(prefix);
@@ -76,12 +76,12 @@ fn wrapped(usage: &str, prefix: &str) -> String {
     lines
 }
 
-/// What is wrong with an option that lacks its value, or has one that it does not take.
-fn wrong_use_of_an_option(arguments: &[OsString], error: &clap::Error) -> Option<String> {
+/// Returns the message for an option that lacks its value, or that has a value although it takes none.
+fn option_value_error(arguments: &[OsString], error: &clap::Error) -> Option<String> {
     let value = error.get(ContextKind::InvalidValue);
     match error.kind() {
         ErrorKind::InvalidValue if value.is_none_or(|value| matches!(value, ContextValue::String(text) if text.is_empty())) => {
-            // It is the last word, or the last letter there: the next one would be its value.
+            // Only the last argument can lack a value. In a group of short options, it is the last letter.
             let word = arguments.last().map(|word| word.to_string_lossy()).unwrap_or_default();
             let option = match word.strip_prefix('-').and_then(|letters| letters.chars().last()) {
                 Some(letter) if !word.starts_with("--") => format!("-{letter}"),
@@ -102,9 +102,9 @@ fn text_of(error: &clap::Error, kind: ContextKind) -> String {
     }
 }
 
-/// The suggestion that `patronictl` adds for a near miss.
-fn suggestion(typed: &str, known: &[&str]) -> String {
-    let mut near = get_close_matches(typed, known, 3, 0.6);
+/// Returns the "Did you mean" suggestion that `patronictl` adds for a misspelled name.
+fn suggestion(input: &str, known: &[&str]) -> String {
+    let mut near = get_close_matches(input, known, 3, 0.6);
     near.sort_unstable();
     match near.as_slice() {
         [] => String::new(),
@@ -113,7 +113,7 @@ fn suggestion(typed: &str, known: &[&str]) -> String {
     }
 }
 
-/// What is wrong with the arguments of `command`, which is the tool itself if no command was recognized.
+/// Returns the error message for the arguments of `command`, which is the top-level command if no subcommand was recognized.
 fn message(error: &clap::Error, command: &clap::Command) -> String {
     let text = |kind| text_of(error, kind);
     let argument = text(ContextKind::InvalidArg);
@@ -146,11 +146,11 @@ fn message(error: &clap::Error, command: &clap::Command) -> String {
                 Some(ContextValue::Strings(values)) => values.iter().map(|value| format!("'{value}'")).collect::<Vec<_>>().join(", "),
                 _ => String::new(),
             };
-            format!("Invalid value for {}: '{value}' is not one of {allowed}.", options(&argument, command))
+            format!("Invalid value for {}: '{value}' is not one of {allowed}.", option_names(&argument, command))
         }
         ErrorKind::ValueValidation => {
             let number = if argument.contains("FLOAT") { "float" } else { "integer" };
-            format!("Invalid value for {}: '{value}' is not a valid {number}.", options(&argument, command))
+            format!("Invalid value for {}: '{value}' is not a valid {number}.", option_names(&argument, command))
         }
         _ => {
             let rendered = error.render().to_string();
@@ -164,32 +164,32 @@ fn long(name: &str) -> String {
     format!("--{name}")
 }
 
-/// `--format <FORMAT>` as `'--format' / '-f'`.
-fn options(argument: &str, command: &clap::Command) -> String {
+/// Converts clap's name of an option to that of `patronictl`: `--format <FORMAT>` becomes `'--format' / '-f'`.
+fn option_names(argument: &str, command: &clap::Command) -> String {
     let long = argument.split(' ').next().unwrap_or(argument).trim_matches(['<', '>', '[', ']', '.']);
-    let below = command.get_subcommands().flat_map(clap::Command::get_arguments);
+    let subcommand_arguments = command.get_subcommands().flat_map(clap::Command::get_arguments);
     let short = command
         .get_arguments()
-        .chain(below)
+        .chain(subcommand_arguments)
         .find(|known| known.get_long().is_some_and(|name| long.strip_prefix("--") == Some(name)))
         .and_then(clap::Arg::get_short);
     match short {
-        // The only one that Patroni's tool declares the other way round.
+        // This is the only option for which `patronictl` lists the short name first.
         Some(short) if long == "--watch" => format!("'-{short}' / '{long}'"),
         Some(short) => format!("'{long}' / '-{short}'"),
         None => format!("'{long}'"),
     }
 }
 
-/// The failure for an unreadable file argument.
+/// Returns the usage error for an unreadable file argument.
 pub fn unreadable_file(program: &str, command: &str, option: &str, file: &Path, error: &io::Error) -> Failure {
-    // Without the number that Rust adds.
+    // Strip the OS error number that Rust appends.
     let reason = error.to_string();
     let reason = reason.split(" (os error").next().unwrap_or_default();
     of_command(program, command, format!("Invalid value for {option}: '{}': {reason}", file.display()))
 }
 
-/// The failure for a missing cluster name.
+/// Returns the usage error for a missing cluster name.
 pub fn missing_cluster(program: &str, command: &str) -> Failure {
     of_command(program, command, "Missing argument 'CLUSTER_NAME'.".to_owned())
 }

@@ -1,4 +1,4 @@
-//! switchover, failover, remove, flush switchover, pause and resume.
+//! Tests of `switchover`, `failover`, `remove`, `flush switchover`, `pause` and `resume`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn with(more: &[(&'static str, &'static str)]) -> Vec<(&'static str, &'static st
 
 /// Must hold: T5-1
 #[tokio::test(start_paused = true)]
-async fn empty_answers_walk_through_all_questions_and_no_ends_it() {
+async fn switchover_prompts_use_defaults_and_abort_on_no() {
     let mut tool = Tool::with(&DEMO).await.answering(&["", "", "", "n"]);
     let outcome = tool.run(&["switchover", "demo"]).await;
     assert!(outcome.requests.is_empty());
@@ -20,7 +20,7 @@ async fn empty_answers_walk_through_all_questions_and_no_ends_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forced_switchover_asks_nothing_and_shows_the_members_again() {
+async fn forced_switchover_skips_prompts_and_lists_members_again() {
     let mut tool = Tool::with(&DEMO).await.agent(SWITCHOVER, 200, "Successfully switched over to \"pg1\"");
     let outcome = tool.run(&["switchover", "demo", "--force"]).await;
     assert_eq!(outcome.requests, [format!(r#"{SWITCHOVER} {{"candidate":null,"leader":"pg0"}}"#)]);
@@ -28,7 +28,7 @@ async fn a_forced_switchover_asks_nothing_and_shows_the_members_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_old_names_of_the_leader_option_still_work() {
+async fn leader_option_accepts_legacy_aliases() {
     for option in ["--leader", "--primary", "--master"] {
         let mut tool = Tool::with(&DEMO).await;
         let outcome = tool.run(&["switchover", "demo", option, "pg1", "--force"]).await;
@@ -37,7 +37,7 @@ async fn the_old_names_of_the_leader_option_still_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_planned_switchover_carries_its_local_time() {
+async fn scheduled_switchover_is_sent_with_local_offset() {
     let mut tool =
         Tool::with(&DEMO).await.answering(&["pg0", "pg1", "2031-01-01T12:00", "y"]).agent(SWITCHOVER, 202, "Switchover scheduled");
     let outcome = tool.run(&["switchover", "demo"]).await;
@@ -49,7 +49,7 @@ async fn a_planned_switchover_carries_its_local_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ambiguous_zone_abbreviation_needs_the_log_timezone() {
+async fn ambiguous_zone_abbreviation_needs_log_timezone() {
     let arguments = ["switchover", "demo", "--force", "--scheduled", "2030-01-01 12:00 CST"];
     let with_log_timezone = async |zone: &str| {
         let body = serde_json::json!({"name": "pg0", "time": "", "findings": [], "fenced": true, "log_timezone": zone}).to_string();
@@ -65,7 +65,7 @@ async fn an_ambiguous_zone_abbreviation_needs_the_log_timezone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_printed_and_is_no_error() {
+async fn rejected_switchover_is_printed_without_failing() {
     let mut tool = Tool::with(&DEMO).await.agent(SWITCHOVER, 412, "leader name does not match");
     let outcome = tool.run(&["switchover", "demo", "--force"]).await;
     assert_eq!(outcome.after_table(), "Switchover failed, details: 412, leader name does not match\n");
@@ -73,7 +73,7 @@ async fn a_refusal_is_printed_and_is_no_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_is_too_old_is_asked_for_a_failover() {
+async fn switchover_uses_failover_endpoint_on_old_agent() {
     let mut tool = Tool::with(&DEMO).await.agent(SWITCHOVER, 501, "<p>Message: Server does not support this operation.</p>").agent(
         "POST http://pg0:8008/failover",
         200,
@@ -85,7 +85,7 @@ async fn an_agent_that_is_too_old_is_asked_for_a_failover() {
 
 /// Must hold: T5-4
 #[tokio::test(start_paused = true)]
-async fn without_agents_the_request_goes_into_the_store() {
+async fn switchover_is_stored_if_agents_are_unreachable() {
     let mut tool = Tool::with(&with(&[("failover", r#"{"member":"pg2"}"#)])).await;
     let outcome = tool.run(&["switchover", "demo", "--candidate", "pg1", "--scheduled", "2031-01-01T12:00Z", "--force"]).await;
     let line = "2030-01-01 12:00:00.12345 Could not switchover using Patroni api, falling back to DCS\n+ Cluster: demo";
@@ -97,12 +97,12 @@ async fn without_agents_the_request_goes_into_the_store() {
 
 /// Must hold: T5-3
 #[tokio::test(start_paused = true)]
-async fn every_impossible_switchover_has_its_reason() {
-    let nobody_else = [DEMO[0], DEMO[1], DEMO[3], DEMO[5]];
+async fn invalid_switchover_fails_with_specific_error() {
+    let no_candidates = [DEMO[0], DEMO[1], DEMO[3], DEMO[5]];
     for (keys, arguments, message) in [
         (&DEMO[2..], &[][..], "This cluster has no leader"),
         (&DEMO[..], &["--leader", "x"], "Member x is not the leader of cluster demo"),
-        (&nobody_else, &[], "No candidates found to switchover to"),
+        (&no_candidates, &[], "No candidates found to switchover to"),
         (&DEMO, &["--candidate", "pg0"], "Member pg0 is already the leader of cluster demo"),
         (&DEMO, &["--candidate", "pg2"], "Member pg2 does not exist in cluster demo or is tagged as nofailover"),
         (&DEMO, &["--candidate", "x"], "Member x does not exist in cluster demo or is tagged as nofailover"),
@@ -123,7 +123,7 @@ async fn every_impossible_switchover_has_its_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn declining_a_planned_switchover_says_so() {
+async fn declined_scheduled_switchover_is_aborted() {
     let mut tool = Tool::with(&DEMO).await.answering(&["n"]);
     let arguments = ["switchover", "demo", "--leader", "pg0", "--candidate", "pg1", "--scheduled", "2031-01-01T12:00+02:00"];
     let outcome = tool.run(&arguments).await;
@@ -136,7 +136,7 @@ async fn declining_a_planned_switchover_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_cluster_asks_for_its_standby_leader() {
+async fn standby_cluster_switchover_prompts_for_standby_leader() {
     let keys = with(&[("config", r#"{"standby_cluster":{"host":"x"}}"#)]);
     let outcome = Tool::with(&keys).await.run(&["switchover", "demo"]).await;
     assert_eq!(outcome.after_table(), "Standby Leader [pg0]: ");
@@ -144,7 +144,7 @@ async fn a_standby_cluster_asks_for_its_standby_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn citus_asks_for_the_group_below_the_table_of_all() {
+async fn citus_switchover_lists_all_groups_and_prompts_for_one() {
     let mut tool = Tool::with(&DEMO).await.answering(&["x", "1"]);
     tool.settings.citus = true;
     let outcome = tool.run(&["switchover", "demo"]).await;
@@ -156,7 +156,7 @@ async fn citus_asks_for_the_group_below_the_table_of_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failover_needs_a_candidate_and_sends_nothing_else() {
+async fn failover_requires_and_sends_only_candidate() {
     let mut tool = Tool::with(&DEMO).await.agent("POST http://pg0:8008/failover", 200, "Successfully failed over to \"pg1\"");
     assert_eq!(tool.run(&["failover", "demo", "--force"]).await.error(), "Failover could be performed only to a specific candidate");
     let outcome = tool.run(&["failover", "demo", "--candidate", "pg1", "--force"]).await;
@@ -170,7 +170,7 @@ async fn a_failover_needs_a_candidate_and_sends_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_leader_the_candidate_itself_is_asked() {
+async fn failover_without_leader_is_sent_to_candidate() {
     let mut tool = Tool::with(&DEMO[2..]).await.answering(&["y"]).agent("POST http://pg1:8008/failover", 503, "Failover failed");
     let outcome = tool.run(&["failover", "demo", "--candidate", "pg1"]).await;
     assert_eq!(
@@ -180,7 +180,7 @@ async fn without_leader_the_candidate_itself_is_asked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failover_to_an_asynchronous_node_is_asked_about() {
+async fn failover_to_asynchronous_node_needs_confirmation() {
     let keys = with(&[("config", r#"{"synchronous_mode":true}"#), ("sync", r#"{"leader":"pg0","sync_standby":"other","quorum":0}"#)]);
     let mut tool = Tool::with(&keys).await.answering(&["maybe", "n"]);
     let outcome = tool.run(&["failover", "demo", "--candidate", "pg1"]).await;
@@ -190,7 +190,7 @@ async fn a_failover_to_an_asynchronous_node_is_asked_about() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pause_and_resume_ask_the_first_member_that_answers() {
+async fn pause_and_resume_use_first_reachable_member() {
     let mut tool = Tool::with(&DEMO).await.agent("PATCH http://pg1:8008/config", 200, "{}");
     let outcome = tool.run(&["pause", "demo"]).await;
     assert_eq!(outcome.printed, "Success: cluster management is paused\n");
@@ -215,7 +215,7 @@ const PAUSED: [(&str, &str); 3] = [
 
 /// Must hold: T7-2
 #[tokio::test(start_paused = true)]
-async fn pause_waits_until_all_members_have_understood() {
+async fn pause_waits_until_all_members_report_pause() {
     let mut tool = Tool::with(&DEMO).await.agent("PATCH http://pg0:8008/config", 200, "{}");
     for (key, value) in PAUSED {
         tool.put_later(key, value, Duration::from_millis(2_500));
@@ -231,7 +231,7 @@ async fn pause_waits_until_all_members_have_understood() {
 
 /// Must hold: T7-2
 #[tokio::test(start_paused = true)]
-async fn members_that_refuse_to_pause_are_named_and_dead_ones_are_not() {
+async fn pause_wait_lists_unpaused_members_but_not_dead_ones() {
     let mut tool = Tool::with(&DEMO).await.agent("PATCH http://pg0:8008/config", 200, "{}");
     tool.put_later(PAUSED[0].0, PAUSED[0].1, Duration::from_secs(1));
     tool.put_later("members/pg1", r#"{"api_url":"http://pg1:8008/patroni","state":"running"}"#, Duration::from_secs(3));
@@ -244,7 +244,7 @@ async fn members_that_refuse_to_pause_are_named_and_dead_ones_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn remove_deletes_everything_after_three_right_answers() {
+async fn remove_deletes_cluster_after_three_confirmations() {
     let mut tool = Tool::with(&DEMO).await.answering(&["demo", "Yes I am aware", "pg0"]);
     let outcome = tool.run(&["remove", "demo"]).await;
     assert_eq!(
@@ -273,7 +273,7 @@ async fn remove_with_any_wrong_answer_deletes_nothing() {
 
 /// Must hold: shown group, `remove --group`
 #[tokio::test(start_paused = true)]
-async fn the_group_that_is_removed_is_shown() {
+async fn remove_shows_and_deletes_only_selected_citus_group() {
     let keys = [("0/leader", "c0"), ("1/leader", "w1"), ("1/members/w1", r#"{"conn_url":"postgres://w1/postgres"}"#)];
     let mut tool = Tool::with(&keys).await.answering(&["demo", "Yes I am aware", "w1"]);
     tool.settings.citus = true;
@@ -283,11 +283,11 @@ async fn the_group_that_is_removed_is_shown() {
     assert_eq!((tool.stored("0/leader").as_deref(), tool.stored("1/leader")), (Some("c0"), None));
 }
 
-const PLANNED: (&str, &str) = ("failover", r#"{"leader":"pg0","scheduled_at":"2040-01-01T00:00:00+00:00"}"#);
+const SCHEDULED: (&str, &str) = ("failover", r#"{"leader":"pg0","scheduled_at":"2040-01-01T00:00:00+00:00"}"#);
 
 #[tokio::test(start_paused = true)]
-async fn flushing_a_switchover_asks_until_somebody_answers_for_good() {
-    let mut tool = Tool::with(&with(&[PLANNED])).await.agent("DELETE http://pg0:8008/switchover", 409, "no").agent(
+async fn flush_switchover_tries_members_until_one_succeeds() {
+    let mut tool = Tool::with(&with(&[SCHEDULED])).await.agent("DELETE http://pg0:8008/switchover", 409, "no").agent(
         "DELETE http://pg1:8008/switchover",
         200,
         "scheduled switchover deleted",
@@ -298,8 +298,8 @@ async fn flushing_a_switchover_asks_until_somebody_answers_for_good() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_switchover_is_flushed_in_the_store_if_nobody_answers() {
-    let mut tool = Tool::with(&with(&[PLANNED])).await;
+async fn flush_switchover_uses_store_if_agents_are_unreachable() {
+    let mut tool = Tool::with(&with(&[SCHEDULED])).await;
     let outcome = tool.run(&["flush", "demo", "switchover"]).await;
     assert_eq!(outcome.printed, "2030-01-01 12:00:00.12345 Could not find any accessible member of cluster demo\n");
     assert_eq!(tool.stored("failover").as_deref(), Some("{}"));

@@ -7,25 +7,25 @@ use crate::ctl::testing::{DEMO, Tool};
 const PATCH: &str = "PATCH http://pg0:8008/config";
 const STANDBY_LEADER: &str = r#"{"conn_url":"postgres://10.0.0.2:5432/postgres","api_url":"http://pg1:8008/patroni","state":"running",
     "role":"standby_leader","version":"4.1.4","xlog_location":67171424,"timeline":1}"#;
-const FORMER: &str = r#"{"conn_url":"postgres://10.0.0.1:5432/postgres","api_url":"http://pg0:8008/patroni","state":"stopping",
+const STOPPING_PRIMARY: &str = r#"{"conn_url":"postgres://10.0.0.1:5432/postgres","api_url":"http://pg0:8008/patroni","state":"stopping",
     "role":"demoted","version":"4.1.4"}"#;
 const REPLICA: &str = r#"{"conn_url":"postgres://10.0.0.1:5432/postgres","api_url":"http://pg0:8008/patroni","state":"running",
     "role":"replica","version":"4.1.4","timeline":1}"#;
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_done_is_said_before_anything_is_changed() {
+async fn invalid_role_change_fails_before_any_request() {
     let of_role = |role: &'static str| {
         let leader = ("members/pg0", if role == "standby_leader" { r#"{"role":"standby_leader"}"# } else { r#"{"role":"primary"}"# });
         DEMO.into_iter().filter(|(key, _)| *key != "members/pg0").chain([leader]).collect::<Vec<_>>()
     };
     let leaderless: Vec<_> = DEMO.into_iter().filter(|(key, _)| *key != "leader").collect();
-    let nowhere = "At least --host, --port or --restore-command should be specified";
+    let no_remote = "At least --host, --port or --restore-command should be specified";
     let host: &[&str] = &["demote-cluster", "demo", "--host", "x", "--force"];
     let promote: &[&str] = &["promote-cluster", "demo", "--force"];
     for (keys, arguments, message) in [
-        (DEMO.to_vec(), &["demote-cluster", "demo", "--force"][..], nowhere),
-        (DEMO.to_vec(), &["demote-cluster", "demo", "--primary-slot-name", "dr"], nowhere),
-        (DEMO.to_vec(), &["demote-cluster", "demo", "--port", "0"], nowhere),
+        (DEMO.to_vec(), &["demote-cluster", "demo", "--force"][..], no_remote),
+        (DEMO.to_vec(), &["demote-cluster", "demo", "--primary-slot-name", "dr"], no_remote),
+        (DEMO.to_vec(), &["demote-cluster", "demo", "--port", "0"], no_remote),
         (leaderless.clone(), host, "Cluster has no leader, demotion is not possible"),
         (leaderless, promote, "Cluster has no leader, promotion is not possible"),
         (of_role("standby_leader"), host, "Cluster is already in the required state"),
@@ -36,8 +36,9 @@ async fn what_cannot_be_done_is_said_before_anything_is_changed() {
     }
 }
 
+/// A declined demotion sends no request.
 #[tokio::test(start_paused = true)]
-async fn a_declined_demotion_changes_nothing_and_a_refused_one_says_why() {
+async fn declined_or_failed_demotion_reports_reason() {
     let mut tool = Tool::with(&DEMO).await.answering(&["n"]);
     let outcome = tool.run(&["demote-cluster", "demo", "--port", "5433"]).await;
     assert!(outcome.requests.is_empty());
@@ -52,9 +53,9 @@ async fn a_declined_demotion_changes_nothing_and_a_refused_one_says_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_demotion_is_followed_until_the_leader_and_the_former_one_run_as_standbys() {
+async fn demotion_waits_until_old_and_new_leader_run_as_standbys() {
     let mut tool = Tool::with(&DEMO).await.agent(PATCH, 200, "{}");
-    tool.put_later("members/pg0", FORMER, Duration::from_millis(1_500));
+    tool.put_later("members/pg0", STOPPING_PRIMARY, Duration::from_millis(1_500));
     tool.put_later("leader", "pg1", Duration::from_millis(2_500));
     tool.put_later("members/pg1", STANDBY_LEADER, Duration::from_millis(3_500));
     tool.put_later("config", r#"{"standby_cluster":{"host":"10.9.0.1"}}"#, Duration::from_millis(3_600));
@@ -69,7 +70,7 @@ async fn a_demotion_is_followed_until_the_leader_and_the_former_one_run_as_stand
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_promotion_removes_the_section_and_waits_for_the_primary() {
+async fn promotion_removes_standby_section_and_waits_for_primary() {
     let keys: Vec<_> = DEMO
         .into_iter()
         .filter(|(key, _)| !matches!(*key, "leader" | "members/pg1"))

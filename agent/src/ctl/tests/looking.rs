@@ -1,4 +1,4 @@
-//! list, topology, history, show-config, dsn, version, and what is common to all commands.
+//! Tests of the read-only commands (`list`, `topology`, `history`, `show-config`, `dsn`, `version`) and of common behavior.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use crate::ctl::testing::{DEMO, Tool};
 
 /// Must hold: T1-3
 #[tokio::test(start_paused = true)]
-async fn looking_leaves_nothing_behind() {
+async fn read_only_commands_do_not_modify_store() {
     let mut tool = Tool::with(&DEMO).await;
     let before = tool.everything_stored();
     let commands = [
@@ -20,22 +20,26 @@ async fn looking_leaves_nothing_behind() {
     for command in commands {
         assert!(tool.run(command).await.failure.is_none(), "{command:?}");
     }
-    assert_eq!(tool.everything_stored(), before, "no key, no lease, no new revision");
+    assert_eq!(tool.everything_stored(), before, "no key, lease or revision may be created");
 }
 
 const HISTORY: &str = r#"[[1,25623960,"no recovery target specified","2024-01-01T00:00:00.123456+00:00","pg1"],[2,25624000,"x"]]"#;
 
 #[tokio::test(start_paused = true)]
-async fn several_clusters_are_listed_one_after_the_other() {
+async fn list_prints_one_table_per_cluster() {
     let mut tool = Tool::with(&DEMO).await;
     insta::assert_snapshot!("list_two", tool.run(&["list", "demo", "nosuch", "-t"]).await.whole());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_configured_scope_is_the_default() {
+async fn cluster_name_defaults_to_configured_scope() {
     let mut tool = Tool::with(&DEMO).await;
-    let nothing = tool.run(&["list"]).await;
-    assert_eq!((nothing.printed.as_str(), nothing.failure.is_none()), ("", true), "only a warning");
+    let without_scope = tool.run(&["list"]).await;
+    assert_eq!(
+        (without_scope.printed.as_str(), without_scope.failure.is_none()),
+        ("", true),
+        "without a cluster name, list only logs a warning"
+    );
     insta::assert_snapshot!("no_cluster_name", tool.run(&["show-config"]).await.whole());
 
     tool.settings.scope = Some("demo".to_owned());
@@ -44,7 +48,7 @@ async fn the_configured_scope_is_the_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_cluster_is_an_empty_table_in_every_format() {
+async fn unknown_cluster_is_listed_as_empty_in_every_format() {
     let mut tool = Tool::with(&DEMO).await;
     for (format, text) in [
         ("json", "[]\n"),
@@ -59,10 +63,10 @@ async fn an_unknown_cluster_is_an_empty_table_in_every_format() {
 
 /// Must hold: T2-1
 #[tokio::test(start_paused = true)]
-async fn lists_can_be_read_by_machines() {
+async fn list_prints_valid_json_and_tsv() {
     let mut tool = Tool::with(&DEMO).await;
     let json = tool.run(&["list", "demo", "-f", "json"]).await.printed;
-    let list: serde_json::Value = serde_json::from_str(&json).expect("it is JSON");
+    let list: serde_json::Value = serde_json::from_str(&json).expect("the output is JSON");
     assert_eq!(list[0].as_object().map(|leader| leader.keys().any(|key| key.contains("LSN"))), Some(false));
     let tsv = tool.run(&["list", "demo", "-f", "tsv"]).await.printed;
     assert!(tsv.lines().all(|line| line.split('\t').count() == 11), "{tsv}");
@@ -70,11 +74,11 @@ async fn lists_can_be_read_by_machines() {
 
 /// Must hold: T4-3, `list --watch`
 #[tokio::test(start_paused = true)]
-async fn watching_repeats_until_interrupted_and_reads_anew_each_time() {
+async fn list_watch_rereads_store_until_interrupted() {
     let mut tool = Tool::with(&DEMO).await;
     tool.put_later("leader", "pg1", Duration::from_millis(1_200));
     let watched = tokio::time::timeout(Duration::from_millis(1_750), tool.run(&["list", "demo", "-w", "0.5", "-f", "tsv"])).await;
-    assert!(watched.is_err(), "it goes on until it is dropped");
+    assert!(watched.is_err(), "the command repeats until it is cancelled");
 
     let printed = tool.printed_so_far();
     assert_eq!(printed.matches("Cluster\tMember").count(), 4, "at 0, 0.5, 1 and 1.5 seconds: {printed}");
@@ -82,7 +86,7 @@ async fn watching_repeats_until_interrupted_and_reads_anew_each_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_shows_stored_values_and_fills_short_entries() {
+async fn history_shows_stored_values_and_pads_short_entries() {
     let mut tool = Tool::with(&[("history", HISTORY)]).await;
     for format in ["pretty", "tsv", "json", "yaml"] {
         insta::assert_snapshot!(format!("history_{format}"), tool.run(&["history", "demo", "-f", format]).await.whole());
@@ -100,7 +104,7 @@ async fn show_config_prints_sorted_yaml_and_an_empty_line() {
 
 /// Must hold: T4-1
 #[tokio::test(start_paused = true)]
-async fn dsn_is_that_of_the_first_member_that_fits() {
+async fn dsn_prints_first_matching_member() {
     let mut tool = Tool::with(&DEMO).await;
     for (arguments, printed) in [
         (&["dsn", "demo"][..], "host=10.0.0.1 port=5432\n"),
@@ -116,34 +120,34 @@ async fn dsn_is_that_of_the_first_member_that_fits() {
     ] {
         assert_eq!(tool.run(arguments).await.error(), message);
     }
-    let mut capitals = Tool::with(&[("leader", "a"), ("members/a", r#"{"conn_url":"postgres://DB1.Example:5433/postgres"}"#)]).await;
-    assert_eq!(capitals.run(&["dsn", "demo"]).await.printed, "host=db1.example port=5433\n");
-    let mut alone = Tool::with(&DEMO[..4]).await;
-    assert_eq!(alone.run(&["dsn", "demo", "-r", "replica"]).await.whole().lines().last(), Some("--- exit 1"));
+    let mut mixed_case = Tool::with(&[("leader", "a"), ("members/a", r#"{"conn_url":"postgres://DB1.Example:5433/postgres"}"#)]).await;
+    assert_eq!(mixed_case.run(&["dsn", "demo"]).await.printed, "host=db1.example port=5433\n");
+    let mut leader_only = Tool::with(&DEMO[..4]).await;
+    assert_eq!(leader_only.run(&["dsn", "demo", "-r", "replica"]).await.whole().lines().last(), Some("--- exit 1"));
 }
 
 /// Must hold: T4-4
 #[tokio::test(start_paused = true)]
-async fn version_asks_the_members_that_are_named() {
+async fn version_queries_all_or_named_members() {
     let mut tool = Tool::with(&DEMO)
         .await
         .agent("GET http://pg0:8008/patroni", 200, r#"{"server_version":150020,"patroni":{"version":"4.1.4"}}"#)
         .agent("GET http://pg1:8008/patroni", 503, r#"{"patroni":{"version":"4.1.4"}}"#);
     let outcome = tool.run(&["version", "demo"]).await;
-    let ours = format!("quoratectl version {}\n", env!("CARGO_PKG_VERSION"));
+    let own_version = format!("quoratectl version {}\n", env!("CARGO_PKG_VERSION"));
     assert_eq!(
-        outcome.printed.strip_prefix(&ours),
+        outcome.printed.strip_prefix(&own_version),
         Some(
             "\npg0: Patroni 4.1.4 PostgreSQL 15.20\npg1: Patroni 4.1.4\n\
              pg2: failed to get version: http://pg2:8008/patroni: connection refused\n"
         )
     );
     assert_eq!(tool.run(&["version", "demo", "pg1"]).await.requests, ["GET http://pg1:8008/patroni"]);
-    assert_eq!(tool.run(&["version"]).await.printed, ours);
+    assert_eq!(tool.run(&["version"]).await.printed, own_version);
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_groups_of_a_citus_cluster_are_looked_at_unless_one_is_named() {
+async fn commands_cover_all_citus_groups_unless_one_is_named() {
     let member =
         |host: &str| format!(r#"{{"conn_url":"postgres://{host}/postgres","api_url":"http://{host}:8008/patroni","role":"primary"}}"#);
     let (coordinator, worker) = (member("c0"), member("w1"));
@@ -165,7 +169,7 @@ async fn all_groups_of_a_citus_cluster_are_looked_at_unless_one_is_named() {
     let reloaded = tool.run(&["reload", "demo", "--force"]).await;
     assert_eq!(reloaded.after_table(), "No changes to apply on member c0\nNo changes to apply on member w1\n");
     tool.settings.citus_group = Some(1);
-    assert_eq!(tool.run(&["show-config", "demo"]).await.printed, "ttl: 30\n\n", "the configured group is looked at");
+    assert_eq!(tool.run(&["show-config", "demo"]).await.printed, "ttl: 30\n\n", "show-config reads the configured group");
     let refused = tool.run(&["switchover", "demo", "--force"]).await;
     assert!(refused.printed.starts_with("Current cluster topology\n+ Citus cluster: demo "), "{}", refused.printed);
     assert_eq!(refused.error(), "For Citus clusters the --group must me specified");

@@ -1,4 +1,4 @@
-//! reload, restart, reinit, flush restart: which members, which questions, which answers.
+//! Tests of `reload`, `restart`, `reinit` and `flush restart`: member selection, prompts and the handling of responses.
 
 use crate::ctl::testing::{DEMO, Outcome, Tool};
 
@@ -6,12 +6,12 @@ async fn tool() -> Tool {
     Tool::with(&DEMO).await
 }
 
-fn asked(outcome: &Outcome) -> Vec<&str> {
+fn requested_urls(outcome: &Outcome) -> Vec<&str> {
     outcome.requests.iter().filter_map(|request| request.split(' ').nth(1)).collect()
 }
 
 #[tokio::test]
-async fn reload_goes_to_everybody_and_says_what_each_answered() {
+async fn reload_prints_response_of_every_member() {
     let mut tool = tool()
         .await
         .answering(&["y"])
@@ -22,21 +22,21 @@ async fn reload_goes_to_everybody_and_says_what_each_answered() {
 }
 
 #[tokio::test]
-async fn names_that_are_not_there_are_dropped_unless_none_is_left() {
+async fn unknown_member_names_are_ignored_unless_none_matches() {
     let mut tool = tool().await.agent("POST http://pg1:8008/reload", 200, "");
     let outcome = tool.run(&["reload", "demo", "nosuch", "pg1", "--force"]).await;
     assert_eq!(outcome.after_table(), "No changes to apply on member pg1\n");
 
     let outcome = tool.run(&["reload", "demo", "nosuch", "--force"]).await;
     assert_eq!(outcome.error(), "No 'any' among provided members");
-    assert_eq!(outcome.after_table(), "", "the table comes first");
+    assert_eq!(outcome.after_table(), "", "only the table is printed before the error");
 
     let outcome = tool.run(&["reload", "nosuch"]).await;
     assert_eq!((outcome.error().as_str(), outcome.printed.as_str()), ("nosuch cluster doesn't have any members", ""));
 }
 
 #[tokio::test]
-async fn roles_choose_members() {
+async fn role_option_selects_members() {
     for (role, members) in [
         ("leader", &["http://pg0:8008/reload"][..]),
         ("primary", &["http://pg0:8008/reload"]),
@@ -44,37 +44,37 @@ async fn roles_choose_members() {
         ("standby", &["http://pg1:8008/reload", "http://pg2:8008/reload"]),
         ("any", &["http://pg0:8008/reload", "http://pg1:8008/reload", "http://pg2:8008/reload"]),
     ] {
-        assert_eq!(asked(&tool().await.run(&["reload", "demo", "-r", role, "--force"]).await), members, "{role}");
+        assert_eq!(requested_urls(&tool().await.run(&["reload", "demo", "-r", role, "--force"]).await), members, "{role}");
     }
     let outcome = tool().await.run(&["reload", "demo", "-r", "standby-leader", "--force"]).await;
     assert_eq!(outcome.error(), "demo cluster doesn't have any members");
 }
 
 #[tokio::test]
-async fn the_groups_of_a_citus_cluster_are_done_one_after_the_other() {
+async fn citus_members_are_processed_in_group_order() {
     let member = |name: &str| format!(r#"{{"api_url":"http://{name}:8008/patroni"}}"#);
     let (coordinator, worker) = (member("z0"), member("a1"));
     let keys = [("0/members/z0", coordinator.as_str()), ("1/members/a1", worker.as_str())];
     let mut tool = Tool::with(&keys).await.agent("POST http://z0:8008/reload", 200, "").agent("POST http://a1:8008/reload", 200, "");
     tool.settings.citus = true;
-    assert_eq!(asked(&tool.run(&["reload", "demo", "--force"]).await), ["http://z0:8008/reload", "http://a1:8008/reload"]);
+    assert_eq!(requested_urls(&tool.run(&["reload", "demo", "--force"]).await), ["http://z0:8008/reload", "http://a1:8008/reload"]);
 }
 
-/// Agents shorten a period for which `ttl` has no room.
+/// The message shows the configured value even if agents use a shorter `loop_wait` to fit into `ttl`.
 #[tokio::test]
-async fn reload_names_the_period_as_it_is_configured() {
+async fn reload_message_shows_configured_loop_wait() {
     for (config, seconds) in [(r#"{"ttl":20,"loop_wait":10}"#, 10), (r#"{"loop_wait":"7"}"#, 7), (r#"{"loop_wait":0}"#, 10), ("{}", 10)] {
         let keys: Vec<_> = DEMO.into_iter().chain([("config", config)]).collect();
         let mut tool = Tool::with(&keys).await.agent("POST http://pg1:8008/reload", 202, "reload scheduled");
         let outcome = tool.run(&["reload", "demo", "pg1", "--force"]).await;
-        let told = format!("Reload request received for member pg1 and will be processed within {seconds} seconds\n");
-        assert_eq!(outcome.after_table(), told, "{config}");
+        let expected = format!("Reload request received for member pg1 and will be processed within {seconds} seconds\n");
+        assert_eq!(outcome.after_table(), expected, "{config}");
     }
 }
 
 /// Must hold: silent members
 #[tokio::test]
-async fn a_member_that_does_not_answer_does_not_stop_the_others() {
+async fn reload_continues_after_unreachable_member() {
     let mut tool = tool().await.agent("POST http://pg1:8008/reload", 202, "reload scheduled");
     let outcome = tool.run(&["reload", "demo", "pg0", "pg1", "--force"]).await;
     assert_eq!(
@@ -86,7 +86,7 @@ async fn a_member_that_does_not_answer_does_not_stop_the_others() {
 }
 
 #[tokio::test]
-async fn declining_names_the_action() {
+async fn declined_prompt_aborts_and_names_action() {
     for (arguments, question, message) in [
         (&["reload", "demo", "pg1"][..], "Are you sure you want to reload members pg1? [y/N]: ", "Aborted reload"),
         (&["reinit", "demo", "pg1"], "Are you sure you want to reinitialize members pg1? [y/N]: ", "Aborted reinitialize"),
@@ -99,7 +99,7 @@ async fn declining_names_the_action() {
 }
 
 #[tokio::test]
-async fn restart_asks_when_whether_and_for_which_version() {
+async fn restart_prompts_for_time_confirmation_and_version() {
     let mut tool = tool()
         .await
         .answering(&["", "y", ""])
@@ -112,7 +112,7 @@ async fn restart_asks_when_whether_and_for_which_version() {
 }
 
 #[tokio::test]
-async fn a_planned_restart_carries_all_its_conditions() {
+async fn scheduled_restart_sends_all_conditions() {
     let mut tool = tool().await.answering(&["y"]).agent("POST http://pg1:8008/restart", 202, "Restart scheduled");
     let arguments = ["restart", "demo", "pg1", "--scheduled", "2031-01-01T00:00+01:00", "--pg-version", "15.3", "--timeout", "5min"];
     let outcome = tool.run(&arguments).await;
@@ -128,7 +128,7 @@ async fn a_planned_restart_carries_all_its_conditions() {
 }
 
 #[tokio::test]
-async fn a_planned_restart_of_pending_members_asks_another_question() {
+async fn scheduled_pending_restart_has_separate_prompt() {
     let mut tool = tool().await.answering(&["n"]);
     let outcome = tool.run(&["restart", "demo", "--pending", "--scheduled", "2031-01-01T00:00Z"]).await;
     assert_eq!(
@@ -140,7 +140,7 @@ async fn a_planned_restart_of_pending_members_asks_another_question() {
 }
 
 #[tokio::test]
-async fn restarting_pending_members_sends_nothing_if_there_are_none() {
+async fn pending_restart_is_sent_only_to_pending_members() {
     let outcome = tool().await.run(&["restart", "demo", "--pending", "--force"]).await;
     assert!(outcome.requests.is_empty() && outcome.failure.is_none());
 
@@ -151,15 +151,16 @@ async fn restarting_pending_members_sends_nothing_if_there_are_none() {
 }
 
 #[tokio::test]
-async fn any_restarts_one_of_the_candidates() {
+async fn any_option_restarts_one_matching_member() {
     let outcome = tool().await.run(&["restart", "demo", "--any", "-r", "replica", "--force"]).await;
-    let asked = asked(&outcome);
-    assert!(asked == ["http://pg1:8008/restart"] || asked == ["http://pg2:8008/restart"], "{asked:?}");
+    let urls = requested_urls(&outcome);
+    assert!(urls == ["http://pg1:8008/restart"] || urls == ["http://pg2:8008/restart"], "{urls:?}");
 }
 
+/// The flush of the existing schedule is reported only if it fails.
 /// Must hold: T6-2
 #[tokio::test]
-async fn force_replaces_a_schedule_and_reports_only_its_failure() {
+async fn forced_restart_replaces_existing_schedule() {
     let scheduled =
         ("members/pg1", r#"{"api_url":"http://pg1:8008/patroni","scheduled_restart":{"schedule":"2030-06-01T00:00:00+00:00"}}"#);
     let keys: Vec<_> = DEMO.into_iter().chain([scheduled]).collect();
@@ -178,7 +179,7 @@ async fn force_replaces_a_schedule_and_reports_only_its_failure() {
             "Restart scheduled",
         );
         let outcome = tool.run(&restart).await;
-        assert_eq!(asked(&outcome).len(), 2);
+        assert_eq!(requested_urls(&outcome).len(), 2);
         assert_eq!(outcome.after_table(), printed);
     }
     let unforced = ["restart", "demo", "pg1", "--scheduled", "2031-01-01T00:00Z", "--pg-version", ""];
@@ -188,7 +189,7 @@ async fn force_replaces_a_schedule_and_reports_only_its_failure() {
 }
 
 #[tokio::test]
-async fn impossible_restarts_have_their_reasons() {
+async fn invalid_restart_fails_with_specific_error() {
     let keys: Vec<_> = DEMO.into_iter().chain([("config", r#"{"pause":true}"#)]).collect();
     for (arguments, message) in [
         (&["--scheduled", "2031-01-01T00:00Z"][..], "Can't schedule restart in the paused state"),
@@ -203,7 +204,7 @@ async fn impossible_restarts_have_their_reasons() {
 }
 
 #[tokio::test]
-async fn reinit_asks_for_one_name_and_takes_no_leader() {
+async fn reinit_prompts_for_member_and_rejects_leader() {
     let mut one = tool().await.answering(&["pg2", "y"]).agent("POST http://pg2:8008/reinitialize", 200, "reinitialize started");
     let outcome = one.run(&["reinit", "demo", "--from-leader"]).await;
     assert_eq!(
@@ -222,7 +223,7 @@ async fn reinit_asks_for_one_name_and_takes_no_leader() {
 }
 
 #[tokio::test]
-async fn reinit_offers_to_cancel_what_is_in_progress() {
+async fn reinit_offers_to_cancel_action_in_progress() {
     let request = "POST http://pg1:8008/reinitialize";
     let mut tool = tool().await.answering(&["y", "y"]).agent(request, 503, "reinitialize already in progress").agent(
         request,
@@ -241,7 +242,7 @@ async fn reinit_offers_to_cancel_what_is_in_progress() {
 
 /// Must hold: T6-4
 #[tokio::test(start_paused = true)]
-async fn reinit_waits_until_every_copy_is_made() {
+async fn reinit_waits_until_every_member_is_running() {
     let mut tool = tool().await;
     for (member, rounds) in [("pg1", 1), ("pg2", 3)] {
         tool = tool.agent(&format!("POST http://{member}:8008/reinitialize"), 200, "reinitialize started");
@@ -260,7 +261,7 @@ async fn reinit_waits_until_every_copy_is_made() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reinit_does_not_wait_for_a_member_that_has_gone_silent() {
+async fn reinit_wait_gives_up_on_unreachable_member() {
     let mut tool = tool().await;
     for member in ["pg1", "pg2"] {
         tool = tool.agent(&format!("POST http://{member}:8008/reinitialize"), 200, "reinitialize started");
@@ -279,7 +280,7 @@ async fn reinit_does_not_wait_for_a_member_that_has_gone_silent() {
 }
 
 #[tokio::test]
-async fn flush_restart_asks_only_those_that_have_a_schedule() {
+async fn flush_restart_contacts_only_members_with_schedule() {
     let scheduled =
         ("members/pg1", r#"{"api_url":"http://pg1:8008/patroni","scheduled_restart":{"schedule":"2030-06-01T00:00:00+00:00"}}"#);
     let keys: Vec<_> = DEMO.into_iter().chain([scheduled]).collect();

@@ -1,4 +1,4 @@
-//! Whole commands over a store in memory.
+//! Tests of complete commands on an in-memory store.
 
 mod changing;
 mod cluster_role;

@@ -1,4 +1,4 @@
-//! `failover` and `why` name the standby with the most WAL.
+//! Tests that `failover` and `why` report the standby with the most WAL.
 
 use serde_json::json;
 
@@ -7,10 +7,10 @@ use crate::ctl::testing::{DEMO, Tool};
 
 const JOURNAL: &str = r#"{"name": "pg1", "scope": "demo", "entries": []}"#;
 
-/// The timeline, the received and the replayed position.
+/// The timeline, the received position and the replayed position.
 type Position = (u32, u64, u64);
 
-/// The lock is free, and `pg0` does not respond.
+/// Returns a fixture in which the leader lock is free and `pg0` is unreachable.
 async fn without_leader(pg1: Position, pg2: Position) -> Tool {
     with_standbys(&DEMO[2..], pg1, pg2).await
 }
@@ -26,9 +26,9 @@ async fn with_standbys(keys: &[(&str, &str)], pg1: Position, pg2: Position) -> T
 }
 
 #[tokio::test(start_paused = true)]
-async fn failover_says_what_its_candidate_lacks_before_it_asks() {
+async fn failover_warns_of_missing_wal_before_confirmation() {
     for (pg1, pg2, best, loss) in [
-        // pg2 has restarted, and reports the start of its segment as received.
+        // pg2 has restarted, so it reports the start of its current WAL segment as the received position.
         (
             (1, 0x300_0100, 0x300_0100),
             (1, 0x300_0000, 0x300_0500),
@@ -53,23 +53,23 @@ async fn failover_says_what_its_candidate_lacks_before_it_asks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_working_leader_makes_only_a_lagging_candidate_worth_a_word() {
+async fn healthy_leader_limits_warning_to_lagging_candidate() {
     const PUBLISHED: u64 = 67_171_424;
-    for (health, position, names_the_best, warns) in
+    for (health, position, reports_best, warns) in
         [("healthy", PUBLISHED, false, false), ("healthy", PUBLISHED - 1, false, true), ("failed", PUBLISHED, true, true)]
     {
         let leader = json!({"state": "running", "role": "primary", "quorate": {"health": {"status": health, "evidence": []}}});
         let tool = with_standbys(&DEMO, (1, position, position), (1, PUBLISHED + 100, PUBLISHED)).await;
         let mut tool = tool.agent("GET http://pg0:8008/patroni", 200, &leader.to_string());
         let printed = tool.run(&["failover", "demo", "--candidate", "pg1", "--force"]).await.printed;
-        assert_eq!((printed.contains("pg2 has the most WAL"), printed.contains("that pg2 has")), (names_the_best, warns), "{printed}");
+        assert_eq!((printed.contains("pg2 has the most WAL"), printed.contains("that pg2 has")), (reports_best, warns), "{printed}");
         // The leader returns no journal.
-        assert_eq!(tool.run(&["why", "demo"]).await.printed.contains("pg2 has the most WAL"), names_the_best);
+        assert_eq!(tool.run(&["why", "demo"]).await.printed.contains("pg2 has the most WAL"), reports_best);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn why_names_the_best_standby_only_for_people_and_without_a_primary() {
+async fn why_shows_best_standby_only_as_text_without_primary() {
     let mut tool = without_leader((1, 0x400, 0x400), (1, 0x500, 0x500)).await;
     assert!(tool.run(&["why", "demo"]).await.printed.contains("pg2 has the most WAL"));
     assert_eq!(tool.run(&["why", "demo", "-f", "json"]).await.printed, "[]\n");
@@ -80,7 +80,7 @@ async fn why_names_the_best_standby_only_for_people_and_without_a_primary() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_fails_over_to_a_quorum_standby_only_from_a_running_leader() {
+async fn client_failover_to_quorum_standby_needs_running_leader() {
     let quorum = [("config", r#"{"synchronous_mode":"quorum"}"#), ("sync", r#"{"leader":"pg0","sync_standby":"pg1,pg2","quorum":1}"#)];
     for (keys, state, is_refused) in [(&DEMO[2..], "running", true), (&DEMO[..], "stopped", true), (&DEMO[..], "running", false)] {
         let tool = Tool::with(&[keys, &quorum].concat()).await.agent("POST http://pg0:8008/failover", 412, "refused by the agent");

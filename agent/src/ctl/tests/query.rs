@@ -16,8 +16,9 @@ fn rows() -> Outcome {
     })
 }
 
+/// An unknown format prints nothing.
 #[tokio::test(start_paused = true)]
-async fn rows_are_printed_in_every_format_and_in_one_that_does_not_exist_not_at_all() {
+async fn rows_are_printed_in_every_known_format() {
     let mut tool = Tool::with(&DEMO).await.database("10.0.0.1", Ok(rows()));
     for (format, text) in [
         ("tsv", "one\tnothing\tyes\n1\tNone\tTrue\n"),
@@ -36,7 +37,7 @@ async fn rows_are_printed_in_every_format_and_in_one_that_does_not_exist_not_at_
 
 /// Must hold: T4-2
 #[tokio::test(start_paused = true)]
-async fn whoever_gives_no_answer_is_told_in_a_row() {
+async fn query_and_connection_errors_are_printed_as_rows() {
     let refusal = Refusal { code: Some("42601".to_owned()), message: "syntax error".to_owned() };
     let mut tool = Tool::with(&DEMO).await.database("10.0.0.1", Err(refusal)).database("10.0.0.2", Ok(Outcome::AnotherRole));
     for (options, message) in [
@@ -53,7 +54,7 @@ async fn whoever_gives_no_answer_is_told_in_a_row() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn there_is_one_statement_and_one_place_to_ask() {
+async fn missing_or_conflicting_query_options_are_rejected() {
     let mut tool = Tool::with(&DEMO).await;
     for (options, message) in [
         (&[][..], "You need to specify either --command or --file"),
@@ -67,11 +68,11 @@ async fn there_is_one_statement_and_one_place_to_ask() {
 
 /// Must hold: `query --username`, `query --dbname`, `query --password`, `query --watch`, `query -W`
 #[tokio::test(start_paused = true)]
-async fn the_server_hears_who_asks_and_is_asked_again() {
+async fn watched_query_repeats_with_given_credentials() {
     let mut tool = Tool::with(&DEMO).await.database("10.0.0.1", Ok(rows())).answering(&["secret"]);
     let arguments = ["query", "demo", "-c", "SELECT", "-U", "alice", "-d", "shop", "--password", "-W"];
     let watched = tokio::time::timeout(Duration::from_secs(5), tool.run(&arguments)).await;
-    assert!(watched.is_err(), "it goes on until it is dropped");
+    assert!(watched.is_err(), "the command repeats until it is cancelled");
 
     assert_eq!(tool.printed_so_far(), format!("Password: {}", "one\tnothing\tyes\n1\tNone\tTrue\n".repeat(3)), "at 0, 2 and 4 seconds");
     let logins = tool.logins();

@@ -1,4 +1,4 @@
-//! `raft`, against real nodes.
+//! Tests of `raft` against real nodes.
 
 use crate::ctl::raft_nodes::configured;
 use crate::ctl::testing::{Outcome, Tool};
@@ -16,10 +16,10 @@ fn succeeded(outcome: &Outcome) -> bool {
 
 /// Must hold: `raft`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_looked_at_and_the_leader_hands_over() {
+async fn status_lists_nodes_and_transfer_moves_leadership() {
     let nodes = Nodes::start(3).await;
     let leader = nodes.until_complete(3).await;
-    // A tool that knows one node finds the others.
+    // With only one node configured, `quoratectl` discovers the others.
     let mut tool = tool(&nodes, 0, 0).await;
     let outcome = tool.run(&["raft", "status"]).await;
     assert!(succeeded(&outcome), "{}", outcome.whole());
@@ -50,7 +50,7 @@ async fn nodes_are_looked_at_and_the_leader_hands_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
+async fn nodes_can_be_added_removed_and_replaced() {
     let mut nodes = Nodes::prepare(5);
     for position in 0..3 {
         nodes.start_node(position, 3).await;
@@ -66,7 +66,7 @@ async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
     nodes.start_node(3, 3).await;
     let outcome = tool.run(&["raft", "add", &fourth]).await;
     let already = format!("{fourth} is already a voting member of the Raft cluster\n");
-    // A node that joins by itself may be faster than the tool.
+    // The node joins automatically, and may be a voter before the command first polls.
     let added = outcome.printed.ends_with(&format!("Success: {fourth} votes in the Raft cluster\n")) || outcome.printed == already;
     assert!(added, "{}", outcome.whole());
     let outcome = tool.run(&["raft", "add", &fourth]).await;
@@ -82,7 +82,7 @@ async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
     assert!(outcome.error().starts_with(&format!("{fourth} is not a member of the Raft cluster")), "{}", outcome.error());
     nodes.stop_node(3).await;
 
-    // The one that goes may be the leader, which hands over before it goes.
+    // The replaced node may be the leader, which transfers leadership before it is removed.
     let leader = nodes.until_complete(3).await;
     nodes.start_node(4, 3).await;
     let outcome = tool.run(&["raft", "replace", "--force", &leader, &fifth]).await;
@@ -95,7 +95,7 @@ async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_may_be_named_by_any_spelling_of_its_address() {
+async fn member_is_matched_by_any_spelling_of_its_address() {
     let mut nodes = Nodes::start(3).await;
     let third = nodes.addresses[2].clone();
     // The resolver reads `127.258` as 127.0.1.2.
@@ -121,20 +121,23 @@ async fn a_member_may_be_named_by_any_spelling_of_its_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_cluster_refuses_is_told_in_its_words() {
+async fn rejected_removal_shows_leader_error() {
     let mut nodes = Nodes::start(3).await;
     let leader = nodes.until_complete(3).await;
     let followers: Vec<usize> = (0..3).filter(|position| nodes.addresses[*position] != leader).collect();
     nodes.stop_node(followers[0]).await;
     let mut tool = tool(&nodes, followers[1], 3).await;
-    // Of the two that would be left, one is there.
-    let gone_quiet = |statuses: &[dcs_raft::status::Status]| {
-        let quiet = &nodes.addresses[followers[0]];
-        let peer =
-            statuses.iter().filter(|status| status.address == leader).flat_map(|status| &status.peers).find(|peer| peer.address == *quiet);
-        peer.is_some_and(|peer| !peer.connected && peer.last_contact_ms.is_some_and(|silent| silent > 3_000))
+    // Of the two nodes that would remain after the removal, only one is running.
+    let is_disconnected = |statuses: &[dcs_raft::status::Status]| {
+        let stopped = &nodes.addresses[followers[0]];
+        let peer = statuses
+            .iter()
+            .filter(|status| status.address == leader)
+            .flat_map(|status| &status.peers)
+            .find(|peer| peer.address == *stopped);
+        peer.is_some_and(|peer| !peer.connected && peer.last_contact_ms.is_some_and(|elapsed_ms| elapsed_ms > 3_000))
     };
-    nodes.until("the leader misses the node", gone_quiet).await;
+    nodes.until("the leader detects the stopped node", is_disconnected).await;
     let outcome = tool.run(&["raft", "remove", "--force", &nodes.addresses[followers[1]]]).await;
     assert!(outcome.error().contains("which is not a majority"), "{}", outcome.whole());
 
@@ -144,12 +147,12 @@ async fn what_the_cluster_refuses_is_told_in_its_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_cluster_is_not_waited_for() {
+async fn add_rejects_node_of_another_cluster() {
     let mut nodes = Nodes::prepare(3);
     nodes.start_node(0, 1).await;
     nodes.until_complete(1).await;
     let foreign = nodes.addresses[1].clone();
-    // It knows itself only, and founds a cluster of its own.
+    // The node has no partners, so it bootstraps a separate cluster.
     let path = nodes.file(1, 0);
     let local = crate::config::LocalConfig::load(Some(&path), crate::config::Environment::empty()).unwrap();
     nodes.running[1] = Some(crate::raft::controller::RaftController::start(local).await.unwrap());
@@ -161,7 +164,7 @@ async fn a_node_of_another_cluster_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_nodes_there_is_an_error_that_says_what_is_missing() {
+async fn missing_or_unreachable_nodes_are_reported() {
     let mut tool = Tool::with(&[]).await;
     tool.raft = configured(&crate::config::LocalConfig::load_unchecked(None, crate::config::Environment::empty()).unwrap());
     let outcome = tool.run(&["raft", "status"]).await;
@@ -176,7 +179,7 @@ async fn without_nodes_there_is_an_error_that_says_what_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_names_stand_for_addresses() {
+async fn member_names_resolve_to_raft_addresses() {
     let mut nodes = Nodes::start(3).await;
     let host = nodes.addresses[0].split(':').next().unwrap();
     let [alive, dead] = [8008, 8009].map(|port| format!(r#"{{"api_url":"http://{host}:{port}/patroni"}}"#));
@@ -191,7 +194,7 @@ async fn member_names_stand_for_addresses() {
 
     let outcome = tool.run(&["raft", "transfer", "alive"]).await;
     assert!(succeeded(&outcome) && outcome.printed.contains(&nodes.addresses[1]), "{}", outcome.whole());
-    // While every node on its host responds, none of them is that of the silent agent.
+    // While every Raft node on the host responds, none can be matched to the unreachable agent.
     let outcome = tool.run(&["raft", "remove", "dead", "--force"]).await;
     assert!(outcome.whole().contains("agent does not respond"), "{}", outcome.whole());
     nodes.stop_node(2).await;

@@ -1,4 +1,4 @@
-//! What a command reports, and its exit status, when its request is not carried out.
+//! Tests of the output and exit status of a command whose request is not carried out.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ async fn strict_covers_results_that_are_not_http_errors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn strict_waits_for_a_request_in_the_store() {
+async fn strict_waits_for_result_of_stored_request() {
     for (is_promoted, expected) in [(true, 0), (false, 1)] {
         let mut tool = demo(&[]).await.slow("//pg0:", FROZEN);
         if is_promoted {
@@ -95,7 +95,7 @@ async fn failover_is_not_stored_after_another_member_took_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_stall_of_the_leader_keeps_the_request_out_of_the_store() {
+async fn failover_is_not_stored_after_short_leader_stall() {
     let tool = demo(&[]).await.slow("POST", Duration::from_secs(20)).slow("liveness", Duration::from_secs(4));
     let mut tool = tool.agent("GET http://pg0:8008/liveness", 200, "").agent("POST http://pg0:8008/failover", 200, "Successfully");
     let outcome = run(&mut tool, FAILOVER).await;
@@ -115,10 +115,10 @@ async fn refused_failover_prints_the_reason_from_the_journal() {
     let mistake = entry(20, "request.refused", "dynamic configuration: `tll` is unknown", None);
     let accepted = |second| entry(second, "request.accepted", "demoting myself", None);
     for (status, text, entries, expected) in [
-        // A repeated entry keeps its place.
+        // A repeated entry keeps its original position in the journal, so it can precede older entries.
         (503, "Failover failed", vec![lagging.clone(), accepted(5), mistake], Some("no healthy members (pg1: it lags)")),
         (412, NO_CANDIDATES, vec![unreachable.clone()], Some("pg1: is not reachable")),
-        // The entries of earlier requests explain nothing.
+        // Entries of earlier requests are not used as the reason.
         (503, "Failover failed", vec![lagging.clone(), accepted(15)], None),
         (503, "Failover failed", vec![unreachable], None),
         (503, "failed to write failover key into DCS", vec![lagging], None),
@@ -135,11 +135,16 @@ async fn refused_failover_prints_the_reason_from_the_journal() {
 
 /// In Kubernetes, a write of the history gives the configuration a new revision too.
 #[tokio::test(start_paused = true)]
-async fn new_revision_of_the_same_configuration_is_no_conflict() {
-    for (meanwhile, expected) in [(r#"{"ttl":30}"#, 0), (r#"{"ttl":35}"#, 1)] {
-        let mut tool = demo(&[("config", r#"{"ttl":30}"#)]).await.meanwhile("config", meanwhile).answering(&["y"]);
+async fn new_revision_of_unchanged_config_is_not_a_conflict() {
+    for (concurrent_value, expected) in [(r#"{"ttl":30}"#, 0), (r#"{"ttl":35}"#, 1)] {
+        let mut tool = demo(&[("config", r#"{"ttl":30}"#)]).await.meanwhile("config", concurrent_value).answering(&["y"]);
         let outcome = run(&mut tool, "edit-config demo -s ttl=40").await;
-        assert_eq!((exit_status(&outcome), tool.stored("config").unwrap() == meanwhile), (expected, expected == 1), "{}", outcome.whole());
+        assert_eq!(
+            (exit_status(&outcome), tool.stored("config").unwrap() == concurrent_value),
+            (expected, expected == 1),
+            "{}",
+            outcome.whole()
+        );
     }
 }
 
@@ -154,7 +159,7 @@ async fn reinit_wait_fails_if_the_clone_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn emergencies_quotes_the_refusals_for_nofailover() {
+async fn emergencies_page_quotes_nofailover_error() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/emergencies.md")).unwrap();
     let tagged = ("members/pg1", r#"{"api_url":"http://pg1:8008/patroni","tags":{"nofailover":true}}"#);
     let refusal = run(&mut demo(&[tagged]).await, FAILOVER).await.error();

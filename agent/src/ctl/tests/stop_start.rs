@@ -1,4 +1,4 @@
-//! `stop` and `start`.
+//! Tests of `stop` and `start`.
 
 use crate::ctl::testing::{DEMO, Tool};
 
@@ -11,7 +11,7 @@ async fn tool(config: &str) -> Tool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stop_changes_nothing_if_an_agent_lacks_the_route() {
+async fn stop_changes_nothing_if_agent_lacks_endpoint() {
     let mut tool = tool(r#"{"ttl":30}"#).await;
     for (name, status, code) in [("pg0", PRIMARY, 200), ("pg1", STREAMING, 200), ("pg2", STREAMING, 501)] {
         tool =
@@ -25,7 +25,7 @@ async fn stop_changes_nothing_if_an_agent_lacks_the_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_names_the_remedy_for_a_lost_leader() {
+async fn start_suggests_resume_if_leader_is_unreachable() {
     let mut tool = tool(STOPPED).await;
     let outcome = tool.run(&["start", "demo"]).await;
     assert!(outcome.error().contains("pg0 does not respond (waited 300 s). If it is lost, `quoratectl resume`"), "{}", outcome.whole());
@@ -33,7 +33,7 @@ async fn start_names_the_remedy_for_a_lost_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_resumes_without_an_absent_standby_and_fails() {
+async fn start_resumes_but_fails_if_standby_is_unreachable() {
     let tool = tool(STOPPED).await.agent("GET http://pg0:8008/patroni", 200, PRIMARY);
     let mut tool = tool.agent("GET http://pg1:8008/patroni", 200, STREAMING);
     let outcome = tool.run(&["start", "demo"]).await;

@@ -19,11 +19,11 @@ const LOSER: &str = r#"{"name": "pg2", "scope": "demo", "forgotten": 0, "entries
    "rows": "G5", "outcome": "refused", "what": "this node does not take the free leader lock: pg1 has more WAL",
    "facts": {"my_position": "0/400"}, "candidates": []}]}"#;
 
-const ALL: &str = "journal?limit=1000000";
+const ENDPOINT: &str = "journal?limit=1000000";
 
-async fn told() -> Tool {
-    Tool::with(&DEMO).await.agent(&format!("GET http://pg1:8008/{ALL}"), 200, WINNER).agent(
-        &format!("GET http://pg2:8008/{ALL}"),
+async fn with_journals() -> Tool {
+    Tool::with(&DEMO).await.agent(&format!("GET http://pg1:8008/{ENDPOINT}"), 200, WINNER).agent(
+        &format!("GET http://pg2:8008/{ENDPOINT}"),
         200,
         LOSER,
     )
@@ -31,15 +31,15 @@ async fn told() -> Tool {
 
 /// Must hold: `why`
 #[tokio::test(start_paused = true)]
-async fn the_story_of_all_members_is_told_in_order_of_time() {
-    let outcome = told().await.run(&["why", "demo"]).await;
+async fn journals_of_all_members_are_merged_in_time_order() {
+    let outcome = with_journals().await.run(&["why", "demo"]).await;
     insta::assert_snapshot!("why_pretty", outcome.whole());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_story_can_be_read_by_machines() {
-    let mut tool = told().await;
-    let json: Value = serde_json::from_str(&tool.run(&["why", "demo", "-f", "json"]).await.printed).expect("it is JSON");
+async fn entries_are_printed_as_json_yaml_and_tsv() {
+    let mut tool = with_journals().await;
+    let json: Value = serde_json::from_str(&tool.run(&["why", "demo", "-f", "json"]).await.printed).expect("the output is JSON");
     let order: Vec<_> = json.as_array().into_iter().flatten().map(|entry| (&entry["reported_by"], &entry["rule"])).collect();
     assert_eq!(order, [(&"pg1".into(), &"lock.free".into()), (&"pg2".into(), &"race.behind".into()), (&"pg1".into(), &"race.won".into())]);
     assert_eq!(json[0]["rows"], "C21");
@@ -50,26 +50,26 @@ async fn the_story_can_be_read_by_machines() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_what_was_asked_for_is_told() {
-    let mut tool = told().await;
+async fn member_limit_and_since_options_filter_entries() {
+    let mut tool = with_journals().await;
     let one = tool.run(&["why", "demo", "--member", "pg2"]).await;
-    assert_eq!(one.requests, [format!("GET http://pg2:8008/{ALL}")]);
-    assert_eq!(tool.run(&["why", "demo", "-n", "1", "-f", "tsv"]).await.printed.lines().count(), 2, "the newest");
+    assert_eq!(one.requests, [format!("GET http://pg2:8008/{ENDPOINT}")]);
+    assert_eq!(tool.run(&["why", "demo", "-n", "1", "-f", "tsv"]).await.printed.lines().count(), 2, "a header and the newest entry");
     assert_eq!(tool.run(&["why", "demo", "--member", "pg9"]).await.error(), "pg9 is not a member of cluster");
 
     let since = "&since=2030-01-01T09:50:00.123456Z";
-    let mut tool = Tool::with(&DEMO).await.agent(&format!("GET http://pg1:8008/{ALL}{since}"), 200, WINNER);
-    for typed in ["10min", "2030-01-01T11:50:00.123456"] {
-        let outcome = tool.run(&["why", "demo", "-m", "pg1", "--since", typed]).await;
-        assert!(outcome.failure.is_none(), "{typed}: {:?}", outcome.requests);
+    let mut tool = Tool::with(&DEMO).await.agent(&format!("GET http://pg1:8008/{ENDPOINT}{since}"), 200, WINNER);
+    for input in ["10min", "2030-01-01T11:50:00.123456"] {
+        let outcome = tool.run(&["why", "demo", "-m", "pg1", "--since", input]).await;
+        assert!(outcome.failure.is_none(), "{input}: {:?}", outcome.requests);
     }
     assert!(tool.run(&["why", "demo", "--since", "soon"]).await.error().contains("Unable to parse"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_whose_members_keep_no_journal_is_an_error() {
-    let mut silent = Tool::with(&DEMO).await;
-    assert_eq!(silent.run(&["why", "demo"]).await.error(), "no member returned a journal");
-    let mut patroni = Tool::with(&DEMO).await.agent(&format!("GET http://pg0:8008/{ALL}"), 200, r#"{"state": "running"}"#);
+async fn why_fails_if_no_member_returns_journal() {
+    let mut unreachable = Tool::with(&DEMO).await;
+    assert_eq!(unreachable.run(&["why", "demo"]).await.error(), "no member returned a journal");
+    let mut patroni = Tool::with(&DEMO).await.agent(&format!("GET http://pg0:8008/{ENDPOINT}"), 200, r#"{"state": "running"}"#);
     assert_eq!(patroni.run(&["why", "demo"]).await.error(), "no member returned a journal");
 }

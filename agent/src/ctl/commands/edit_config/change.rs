@@ -8,10 +8,10 @@ use crate::config::review::SCHEDULES;
 use crate::config::{Source, yaml};
 use crate::console::failure::Failure;
 
-/// With the deepest YAML value, the document stays within the 128 levels that agents parse.
+/// The maximum number of parts in a key. Even with the deepest YAML value, the document stays within the 128 levels that agents parse.
 const MAX_PATH: usize = 60;
 
-/// Reads a YAML document that must be an object. `name` says where it comes from.
+/// Parses a YAML document that must be a mapping. `name` identifies its source in errors.
 pub(super) fn parse_object(text: &str, name: &str) -> Result<Map<String, Value>, Failure> {
     match parse(text, name)? {
         Value::Object(map) => Ok(map),
@@ -28,14 +28,14 @@ fn parse(text: &str, name: &str) -> Result<Value, Failure> {
     Ok(document.root.to_value())
 }
 
-/// Sets one value: `KEY=VALUE`, the key a path with dots, the value YAML. Null removes it, and with it every object that
-/// becomes empty on the way.
+/// Applies `KEY=VALUE`, where the key is a dotted path and the value is YAML. A null value removes the key, and any parent object that
+/// becomes empty.
 ///
-/// Below `postgresql.parameters` the rest of the path is one name, because PostgreSQL's names may have dots.
+/// Below `postgresql.parameters` the rest of the path is one name, because parameter names may contain dots.
 pub(super) fn assign(config: &mut Map<String, Value>, assignment: &str) -> Result<(), Failure> {
     let invalid = || Failure::error(format!("Invalid parameter setting {assignment}"));
     let (key, text) = assignment.split_once('=').ok_or_else(invalid)?;
-    // No plain YAML text can begin like that.
+    // Take a cron schedule that starts with `*` or `@` literally, because a plain YAML scalar cannot start with either.
     let is_schedule = key.trim().strip_prefix("quorate.").is_some_and(|key| SCHEDULES.contains(&key));
     let is_cron = is_schedule && text.trim().starts_with(['*', '@']);
     let value = if is_cron { text.trim().into() } else { parse(text, &format!("the value of {}", key.trim()))? };
@@ -92,8 +92,8 @@ fn same(left: &Value, right: &Value) -> bool {
             left.len() == right.len() && left.iter().zip(right).all(|(left, right)| same(left, right))
         }
         (Value::Number(left), Value::Number(right)) => left == right || left.as_f64() == right.as_f64(),
-        (Value::Bool(switch), Value::Number(number)) | (Value::Number(number), Value::Bool(switch)) => {
-            number.as_f64() == Some(f64::from(*switch))
+        (Value::Bool(flag), Value::Number(number)) | (Value::Number(number), Value::Bool(flag)) => {
+            number.as_f64() == Some(f64::from(*flag))
         }
         _ => left == right,
     }
@@ -108,7 +108,7 @@ mod tests {
     fn assigned(config: Value, assignments: &[&str]) -> Value {
         let mut config = config.as_object().expect("an object").clone();
         for assignment in assignments {
-            assign(&mut config, assignment).expect("it can be set");
+            assign(&mut config, assignment).expect("the assignment is valid");
         }
         Value::Object(config)
     }
@@ -122,13 +122,13 @@ mod tests {
     }
 
     #[test]
-    fn a_very_deep_key_is_refused() {
+    fn deeply_nested_key_is_rejected() {
         let mut config = serde_json::Map::new();
         assert!(assign(&mut config, &format!("{}a=1", "a.".repeat(60_000))).is_err() && config.is_empty());
     }
 
     #[test]
-    fn a_parameter_may_have_dots_in_its_name() {
+    fn parameter_name_may_contain_dots() {
         assert_eq!(
             assigned(json!({}), &["postgresql.parameters.work_mem.sub=1", "postgresql.parameters.a=b=c"]),
             json!({"postgresql": {"parameters": {"work_mem.sub": 1, "a": "b=c"}}})
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn null_removes_and_empty_objects_go_along() {
+    fn null_removes_key_and_empty_parents() {
         let config = json!({"postgresql": {"parameters": {"work_mem": "4MB"}}});
         assert_eq!(assigned(config.clone(), &["postgresql.parameters.work_mem=null"]), json!({}));
         assert_eq!(assigned(config.clone(), &["postgresql.parameters.work_mem="]), json!({}));
@@ -144,12 +144,12 @@ mod tests {
     }
 
     #[test]
-    fn a_path_through_something_else_replaces_it() {
+    fn nested_key_replaces_scalar_parent() {
         assert_eq!(assigned(json!({"a": 1, "b": 2}), &["a.x=1"]), json!({"a": {"x": 1}, "b": 2}));
     }
 
     #[test]
-    fn nonsense_is_refused_with_its_text() {
+    fn invalid_input_is_rejected_and_named_in_error() {
         let mut config = serde_json::Map::new();
         let message = |result: Result<(), crate::console::failure::Failure>| result.map_err(|failure| failure.to_string());
         assert_eq!(message(assign(&mut config, "ttl")), Err("Invalid parameter setting ttl".to_owned()));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_the_same_by_value_and_texts_by_type() {
+    fn numbers_compare_by_value_and_differ_from_strings() {
         let object = |value: Value| value.as_object().expect("an object").clone();
         assert!(same_data(&object(json!({"a": [30], "b": 1})), &object(json!({"b": 1.0, "a": [30.0]}))));
         assert!(same_data(&object(json!({"a": true, "b": 0})), &object(json!({"a": 1, "b": false}))));

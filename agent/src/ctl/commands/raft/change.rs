@@ -15,21 +15,21 @@ use crate::ctl::context::Context;
 use crate::ctl::raft_nodes::{RaftNodes, View, members, votes};
 
 /// Timeout of a status poll, a removal or a transfer.
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The polling interval.
-const PAUSE: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 pub(super) async fn add(context: &mut Context, nodes: &RaftNodes, address: &Address, limit: Duration) -> Result<(), Failure> {
-    let view = nodes.look(Deadline::after(LIMIT)).await;
+    let view = nodes.look(Deadline::after(TIMEOUT)).await;
     join(context, nodes, &view, address, limit).await
 }
 
 pub(super) async fn remove(context: &mut Context, nodes: &RaftNodes, address: &Address, force: bool) -> Result<(), Failure> {
-    let view = nodes.look(Deadline::after(LIMIT)).await;
+    let view = nodes.look(Deadline::after(TIMEOUT)).await;
     let name = member_at(nodes, view.best()?, address).await?;
     confirm(context, &format!("Are you sure you want to remove {name} from the Raft cluster?"), force, "remove").await?;
-    take_out(context, nodes, &name).await
+    remove_node(context, nodes, &name).await
 }
 
 pub(super) async fn replace(
@@ -40,23 +40,23 @@ pub(super) async fn replace(
     limit: Duration,
     force: bool,
 ) -> Result<(), Failure> {
-    let itself = || Failure::error(format!("Cannot replace {old} with itself: start the node; it rejoins even without its files"));
+    let same_node = || Failure::error(format!("Cannot replace {old} with itself: start the node; it rejoins even without its files"));
     if old == new {
-        return Err(itself());
+        return Err(same_node());
     }
-    let view = nodes.look(Deadline::after(LIMIT)).await;
-    let (gone, come) = (member_at(nodes, view.best()?, old).await?, new.to_string());
-    if nodes.listed_as(view.best()?, new, Deadline::after(LIMIT)).await.contains(&gone.as_str()) {
-        return Err(itself());
+    let view = nodes.look(Deadline::after(TIMEOUT)).await;
+    let (old_name, new_name) = (member_at(nodes, view.best()?, old).await?, new.to_string());
+    if nodes.listed_as(view.best()?, new, Deadline::after(TIMEOUT)).await.contains(&old_name.as_str()) {
+        return Err(same_node());
     }
-    let question = format!("Are you sure you want to replace {gone} with {come} in the Raft cluster?");
+    let question = format!("Are you sure you want to replace {old_name} with {new_name} in the Raft cluster?");
     confirm(context, &question, force, "replace").await?;
     join(context, nodes, &view, new, limit).await?;
-    take_out(context, nodes, &gone).await
+    remove_node(context, nodes, &old_name).await
 }
 
 pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Option<&Address>) -> Result<(), Failure> {
-    let view = nodes.look(Deadline::after(LIMIT)).await;
+    let view = nodes.look(Deadline::after(TIMEOUT)).await;
     let former = view.leader().ok_or_else(|| no_leader(&view))?;
     let wanted = match to {
         Some(to) => Some(member_at(nodes, former, to).await?),
@@ -72,12 +72,12 @@ pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Optio
             Some(voter.ok_or_else(|| Failure::error(format!("{wanted} is not a voter and cannot become the Raft leader")))?.id)
         }
     };
-    let handed_over = |view: &View| match (&wanted, view.leader()) {
+    let is_transferred = |view: &View| match (&wanted, view.leader()) {
         (Some(wanted), Some(leader)) => leader.address == *wanted,
         (None, Some(leader)) => leader.id != former.id,
         (_, None) => false,
     };
-    let view = carry_out(nodes, &Request::Transfer { to }, handed_over, "leadership was not transferred").await?;
+    let view = send_until(nodes, &Request::Transfer { to }, is_transferred, "leadership was not transferred").await?;
     let leader = view.leader().map_or_else(String::new, |leader| leader.address.clone());
     context.console.line(format!("Success: {leader} leads the Raft cluster"))
 }
@@ -85,9 +85,9 @@ pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Optio
 /// Waits until the node is a voter. Only the node itself can request membership, so this just checks that it is able to.
 async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &Address, limit: Duration) -> Result<(), Failure> {
     let best = view.best()?;
-    let answer = nodes.ask(address, &Request::Discover, Deadline::after(LIMIT)).await;
+    let response = nodes.ask(address, &Request::Discover, Deadline::after(TIMEOUT)).await;
     // The cluster lists a node under its `self_addr`.
-    let name = match &answer {
+    let name = match &response {
         Ok(Response::Identity(identity)) => identity.address.clone(),
         _ => member_at(nodes, best, address).await.unwrap_or_else(|_| address.to_string()),
     };
@@ -95,7 +95,7 @@ async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &A
         return context.console.line(format!("{name} is already a voting member of the Raft cluster"));
     }
     let others = members(best).join(", ");
-    match answer {
+    match response {
         Ok(Response::Identity(identity)) => can_join(nodes, &identity, best, &others).await.map_err(Failure::error)?,
         Ok(_) => return Err(Failure::error(format!("Unexpected response from {name}"))),
         Err(problem) => {
@@ -106,9 +106,9 @@ async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &A
         }
     }
     context.console.line(format!("{name} is running and joins automatically; waiting until it is a voter"))?;
-    let end = Deadline::after(limit);
+    let deadline = Deadline::after(limit);
     loop {
-        let view = nodes.look(end).await;
+        let view = nodes.look(deadline).await;
         let problem = match view.leader() {
             Some(leader) if votes(leader, &name) && !leader.changing => {
                 return context.console.line(format!("Success: {name} votes in the Raft cluster"));
@@ -119,10 +119,10 @@ async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &A
             },
             None => "the Raft cluster has no leader".to_owned(),
         };
-        if end.remaining() <= PAUSE {
+        if deadline.remaining() <= POLL_INTERVAL {
             return Err(Failure::error(format!("{name} is not a voter after {} seconds: {problem}", limit.as_secs())));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -136,7 +136,7 @@ async fn can_join(nodes: &RaftNodes, identity: &Identity, best: &Status, members
         )),
         Some(_) => Ok(()),
         None => {
-            let deadline = Deadline::after(LIMIT);
+            let deadline = Deadline::after(TIMEOUT);
             for partner in identity.partners.iter().filter_map(|partner| partner.parse::<Address>().ok()) {
                 if !nodes.listed_as(best, &partner, deadline).await.is_empty() {
                     return Ok(());
@@ -147,34 +147,34 @@ async fn can_join(nodes: &RaftNodes, identity: &Identity, best: &Status, members
     }
 }
 
-async fn take_out(context: &mut Context, nodes: &RaftNodes, name: &str) -> Result<(), Failure> {
-    let gone = |view: &View| view.leader().is_some_and(|leader| !leader.changing && !members(leader).contains(&name));
-    carry_out(nodes, &Request::Remove { address: name.to_owned() }, gone, &format!("{name} was not removed")).await?;
+async fn remove_node(context: &mut Context, nodes: &RaftNodes, name: &str) -> Result<(), Failure> {
+    let is_removed = |view: &View| view.leader().is_some_and(|leader| !leader.changing && !members(leader).contains(&name));
+    send_until(nodes, &Request::Remove { address: name.to_owned() }, is_removed, &format!("{name} was not removed")).await?;
     context.console.line(format!("Success: {name} is removed from the Raft cluster"))
 }
 
 /// Sends the request to the current leader until `done` holds. A rejection is final.
-async fn carry_out(nodes: &RaftNodes, request: &Request, done: impl Fn(&View) -> bool, failed: &str) -> Result<View, Failure> {
-    let end = Deadline::after(LIMIT);
+async fn send_until(nodes: &RaftNodes, request: &Request, done: impl Fn(&View) -> bool, failed: &str) -> Result<View, Failure> {
+    let deadline = Deadline::after(TIMEOUT);
     loop {
-        let view = nodes.look(end).await;
+        let view = nodes.look(deadline).await;
         if done(&view) {
             return Ok(view);
         }
         let leader = view.leader().and_then(|leader| leader.address.parse::<Address>().ok());
         let problem = match leader {
             None => no_leader(&view).to_string(),
-            Some(leader) => match nodes.ask(&leader, request, end).await {
+            Some(leader) => match nodes.ask(&leader, request, deadline).await {
                 Ok(Response::Done) => "the leader accepted the request but has not completed it".to_owned(),
                 Ok(Response::Refused(problem)) => return Err(Failure::error(problem)),
                 Ok(Response::Unknown(problem)) | Err(problem) => problem,
                 Ok(_) => "unexpected response from the leader".to_owned(),
             },
         };
-        if end.remaining() <= PAUSE {
-            return Err(Failure::error(format!("Timed out after {} seconds, {failed}: {problem}", LIMIT.as_secs())));
+        if deadline.remaining() <= POLL_INTERVAL {
+            return Err(Failure::error(format!("Timed out after {} seconds, {failed}: {problem}", TIMEOUT.as_secs())));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -186,9 +186,9 @@ fn no_leader(view: &View) -> Failure {
     }
 }
 
-/// The address under which the cluster lists the one member at `address`.
+/// Returns the address under which the cluster lists the member at `address`. Fails unless exactly one member matches.
 async fn member_at(nodes: &RaftNodes, status: &Status, address: &Address) -> Result<String, Failure> {
-    match nodes.listed_as(status, address, Deadline::after(LIMIT)).await[..] {
+    match nodes.listed_as(status, address, Deadline::after(TIMEOUT)).await[..] {
         [member] => Ok(member.to_owned()),
         [] => Err(Failure::error(format!("{address} is not a member of the Raft cluster; members are {}", members(status).join(", ")))),
         ref several => Err(Failure::error(format!("{address} matches several members; name one of {}", several.join(", ")))),

@@ -18,38 +18,38 @@ use crate::format::python;
 use crate::format::raft_json::{log_entries, status_json};
 
 /// Timeout for polling all nodes.
-const LOOK: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How the status is shown.
+/// The output format of `raft status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// As a member list, or as the full status of each node.
+    /// A member table, or with JSON and YAML the full status of each node.
     As(Format),
-    /// As the sorted lines of `syncobj_admin -status`.
+    /// The sorted lines of `syncobj_admin -status`.
     Syncobj,
 }
 
 pub(super) async fn run(context: &mut Context, nodes: &RaftNodes, node: Option<Address>, shown: Shown) -> Result<(), Failure> {
     let text = match node {
         Some(node) => {
-            let seen = nodes.status_of(&node, Deadline::after(LOOK)).await;
-            let view = View { nodes: vec![seen] };
+            let result = nodes.status_of(&node, Deadline::after(STATUS_TIMEOUT)).await;
+            let view = View { nodes: vec![result] };
             render(&view, view.best()?, shown)
         }
         None => {
-            let view = nodes.look(Deadline::after(LOOK)).await;
+            let view = nodes.look(Deadline::after(STATUS_TIMEOUT)).await;
             render(&view, view.best()?, shown)
         }
     };
     context.console.write(&text)
 }
 
-/// The text, from the point of view of `best`.
+/// Renders the status from the point of view of the node `best`.
 fn render(view: &View, best: &Status, shown: Shown) -> String {
     match shown {
         Shown::Syncobj => syncobj(view, best),
-        Shown::As(Format::Json) => format!("{}\n", python::json(&everything(view))),
-        Shown::As(Format::Yaml) => format!("{}\n", yaml::block(&everything(view))),
+        Shown::As(Format::Json) => format!("{}\n", python::json(&full_status(view))),
+        Shown::As(Format::Yaml) => format!("{}\n", yaml::block(&full_status(view))),
         Shown::As(format) => {
             let mut text = listing(view, best).render(format, EmptyValues::Kept);
             if format.is_drawn() {
@@ -62,13 +62,13 @@ fn render(view: &View, best: &Status, shown: Shown) -> String {
     }
 }
 
-/// The full status of every polled node.
-fn everything(view: &View) -> Value {
-    let one = |seen: &Seen| match &seen.status {
+/// Returns the full status of every polled node as JSON.
+fn full_status(view: &View) -> Value {
+    let node_json = |node: &Seen| match &node.status {
         Ok(status) => status_json(status),
-        Err(problem) => json!({ "address": seen.address, "problem": problem }),
+        Err(problem) => json!({ "address": node.address, "problem": problem }),
     };
-    Value::Array(view.nodes.iter().map(one).collect())
+    Value::Array(view.nodes.iter().map(node_json).collect())
 }
 
 fn listing(view: &View, best: &Status) -> Listing {
@@ -129,7 +129,7 @@ fn peer_row(view: &View, best: &Status, peer: &PeerStatus) -> Vec<Value> {
     ]
 }
 
-/// What a table does not show.
+/// Returns the notes below the table, such as a missing leader or an unreachable node.
 fn notes(view: &View, best: &Status) -> Vec<String> {
     let mut notes = Vec::new();
     match &best.leader {
@@ -141,23 +141,23 @@ fn notes(view: &View, best: &Status) -> Vec<String> {
     if best.changing {
         notes.push("a membership change is in progress".to_owned());
     }
-    for seen in &view.nodes {
-        match &seen.status {
-            Err(problem) => notes.push(format!("cannot get the status of {}: {problem}", seen.address)),
+    for node in &view.nodes {
+        match &node.status {
+            Err(problem) => notes.push(format!("cannot get the status of {}: {problem}", node.address)),
             Ok(status) if status.cluster != best.cluster => {
-                notes.push(format!("{} belongs to another Raft cluster, {}", seen.address, status.cluster));
+                notes.push(format!("{} belongs to another Raft cluster, {}", node.address, status.cluster));
             }
-            Ok(status) if status.role == NodeRole::Removed => notes.push(format!("{} was removed from the cluster", seen.address)),
+            Ok(status) if status.role == NodeRole::Removed => notes.push(format!("{} was removed from the cluster", node.address)),
             Ok(status) => {
                 let problem = status.storage_problem.as_ref();
-                notes.extend(problem.map(|problem| format!("{} cannot write to its storage: {problem}", seen.address)));
+                notes.extend(problem.map(|problem| format!("{} cannot write to its storage: {problem}", node.address)));
             }
         }
     }
     notes
 }
 
-/// The keys and forms of `syncobj_admin -status`. A node that does not vote yet is what it calls a read-only node.
+/// Renders the keys and value formats of `syncobj_admin -status`, in which a learner is called a read-only node.
 fn syncobj(view: &View, status: &Status) -> String {
     let leader_commit = view.leader().filter(|leader| leader.cluster == status.cluster).map_or(status.commit, |leader| leader.commit);
     let mut lines: BTreeMap<String, String> = BTreeMap::new();

@@ -20,11 +20,11 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let Context { console, time, agents, .. } = context;
     let restart = Restart { pending: options.pending, older_than: options.pg_version, timeout: options.timeout };
     let mut print = |line: String| console.line(format!("{} {line}", time.event()));
-    let mut unprinted = None;
+    let mut print_error = None;
     let progress =
-        |step: Step| print(step.to_string()).map_err(|failure| Error::new(ErrorKind::Failed, unprinted.insert(failure).to_string()));
+        |step: Step| print(step.to_string()).map_err(|failure| Error::new(ErrorKind::Failed, print_error.insert(failure).to_string()));
     let outcome = Session { cluster: &cluster, agents: &**agents, limit: None }.rolling_restart(view, restart, progress).await;
-    unprinted.map_or(Ok(()), Err)?;
+    print_error.map_or(Ok(()), Err)?;
     let leader =
         outcome.map_err(|reason| Failure::error(format!("the rolling restart stopped: {reason}. Correct that and run it again")))?;
     print(format!("Rolling restart finished; {leader} is the leader"))

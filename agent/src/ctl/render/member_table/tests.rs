@@ -31,7 +31,7 @@ fn with(more: &[(&'static str, &'static str)]) -> Vec<(&'static str, &'static st
 
 /// Must hold: T3-1
 #[test]
-fn the_member_table_matches_patroni_character_for_character() {
+fn member_table_matches_patronictl_exactly() {
     let keys = with(&[
         ("config", r#"{"pause":true}"#),
         ("failover", r#"{"leader":"pg0","member":"pg1","scheduled_at":"2040-01-01T00:00:00+02:00"}"#),
@@ -53,7 +53,7 @@ fn the_member_table_matches_patroni_character_for_character() {
 }
 
 #[test]
-fn machine_readable_forms_keep_types_and_leave_empty_values_out() {
+fn machine_formats_keep_types_and_omit_empty_values() {
     assert_eq!(
         table(&demo(), Format::Json),
         r#"[{"Cluster": "demo", "Member": "pg0", "Host": "10.0.0.1:5432", "Role": "Leader", "State": "running", "TL": 1}, {"Cluster": "demo", "Member": "pg1", "Host": "10.0.0.2:5433", "Role": "Replica", "State": "streaming", "TL": 1, "Receive LSN": "0/400F460", "Receive Lag": 0, "Replay LSN": "0/400F460", "Replay Lag": 0}]
@@ -66,7 +66,7 @@ fn machine_readable_forms_keep_types_and_leave_empty_values_out() {
 }
 
 #[test]
-fn usual_ports_on_different_hosts_are_not_shown() {
+fn default_port_is_hidden_unless_hosts_are_shared() {
     let second = r#"{"conn_url":"postgres://10.0.0.2/x","state":"running"}"#;
     let keys = [("leader", "pg0"), ("members/pg0", PRIMARY), ("members/pg1", second)];
     let drawn = table(&keys, Format::Pretty);
@@ -77,7 +77,7 @@ fn usual_ports_on_different_hosts_are_not_shown() {
 }
 
 #[test]
-fn roles_follow_the_modes_of_the_cluster() {
+fn role_column_reflects_synchronous_and_standby_modes() {
     let sync = ("sync", r#"{"leader":"pg0","sync_standby":"PG1","quorum":0}"#);
     for (config, leader, other) in [
         (r#"{"synchronous_mode":true}"#, "Leader", "Sync Standby"),
@@ -92,14 +92,14 @@ fn roles_follow_the_modes_of_the_cluster() {
 }
 
 #[test]
-fn a_standby_leader_shows_how_it_replicates() {
+fn standby_leader_shows_replication_state() {
     let keys = [("leader", "pg1"), ("members/pg1", STANDBY), ("config", r#"{"standby_cluster":{"port":5432}}"#)];
     let json = table(&keys, Format::Json);
     assert!(json.contains(r#""State": "streaming""#) && !json.contains("LSN"), "{json}");
 }
 
 #[test]
-fn damaged_and_silent_members_have_empty_cells() {
+fn invalid_or_incomplete_member_records_have_empty_cells() {
     let drawn = table(&[("members/a", "not json"), ("members/b", r#"{"state":"stopped"}"#)], Format::Pretty);
     assert_eq!(
         drawn,
@@ -116,31 +116,31 @@ fn damaged_and_silent_members_have_empty_cells() {
 }
 
 #[test]
-fn members_of_old_versions_show_their_only_position() {
+fn old_version_members_show_single_position() {
     let member = |state: &str| format!(r#"{{"state":"{state}","xlog_location":1}}"#);
-    let (streaming, stopped) = (member("streaming"), member("running"));
-    let keys = [("members/a", streaming.as_str()), ("members/b", stopped.as_str())];
+    let (streaming, not_streaming) = (member("streaming"), member("running"));
+    let keys = [("members/a", streaming.as_str()), ("members/b", not_streaming.as_str())];
     let tsv = table(&keys, Format::Tsv);
     assert!(tsv.contains("streaming\t\t0/1\t0\tunknown\t\n"), "{tsv}");
     assert!(tsv.contains("running\t\tunknown\t\t0/1\t0\n"), "{tsv}");
 }
 
 #[test]
-fn lag_is_in_megabytes_half_rounded_to_even() {
+fn lag_is_rounded_half_to_even_megabytes() {
     for (bytes, shown) in [(0, 0), (524_287, 0), (524_288, 0), (524_289, 1), (1_572_864, 2), (2_621_440, 2), (3 * 1_048_576, 3)] {
         assert_eq!(megabytes(bytes), shown, "{bytes}");
     }
 }
 
-const EVENTFUL: &str = r#"{"conn_url":"postgres://10.0.0.3:5432/postgres","state":"running","timeline":1,
+const WITH_RESTARTS_AND_TAGS: &str = r#"{"conn_url":"postgres://10.0.0.3:5432/postgres","state":"running","timeline":1,
     "tags":{"nofailover":true,"zone":"ö"},
     "pending_restart":true,"pending_restart_reason":{"max_connections":{"old_value":"100","new_value":"200"},
     "shared_preload_libraries":{"old_value":"","new_value":"pg_stat_statements,auto_explain"}},
     "scheduled_restart":{"schedule":"2031-01-01T00:00:00+00:00","postgres_version":"16.1"}}"#;
 
 #[test]
-fn restarts_and_tags_are_shown_when_somebody_has_them() {
-    let keys = with(&[("members/pg2", EVENTFUL)]);
+fn restart_and_tag_columns_appear_when_set() {
+    let keys = with(&[("members/pg2", WITH_RESTARTS_AND_TAGS)]);
     insta::assert_snapshot!("eventful_pretty", table(&keys, Format::Pretty));
     insta::assert_snapshot!("eventful_topology", table(&keys, Format::Topology));
     insta::assert_snapshot!("eventful_tsv", table(&keys, Format::Tsv));
@@ -149,20 +149,20 @@ fn restarts_and_tags_are_shown_when_somebody_has_them() {
 }
 
 #[test]
-fn extended_tables_have_all_columns_even_if_they_are_empty() {
+fn extended_table_includes_empty_columns() {
     let drawn = extended_table(&demo(), Format::Pretty, true);
     assert!(drawn.contains("| Pending restart | Pending restart reason | Scheduled restart | Tags |"), "{drawn}");
     assert_eq!(extended_table(&demo(), Format::Json, true), table(&demo(), Format::Json));
 }
 
 #[test]
-fn only_members_with_a_known_host_bring_a_column_with_them() {
+fn member_without_host_adds_no_optional_column() {
     let keys = with(&[("members/pg2", r#"{"state":"running","tags":{"nosync":true}}"#)]);
     assert!(!table(&keys, Format::Pretty).contains("Tags"));
 }
 
 #[test]
-fn a_citus_group_stands_in_the_title_and_in_a_column_of_machine_readable_forms() {
+fn citus_group_is_in_table_title_or_tsv_column() {
     let shown = |format| Shown { name: "demo", extended: false, format };
     let group = Groups::one(Some(1), view(&demo()));
     let drawn = render(&group, shown(Format::Pretty));
@@ -171,9 +171,9 @@ fn a_citus_group_stands_in_the_title_and_in_a_column_of_machine_readable_forms()
     assert!(render(&group, shown(Format::Tsv)).starts_with("Cluster\tGroup\tMember\t"));
 }
 
-/// As `patronictl` prints it from the same keys.
+/// The expected text is what `patronictl` prints for the same keys.
 #[test]
-fn all_groups_of_a_citus_cluster_are_in_one_table_with_a_footer_for_each() {
+fn citus_groups_share_one_table_with_separate_footers() {
     let worker = [("initialize", "2"), ("leader", "pg1"), ("members/pg1", STANDBY), ("config", r#"{"pause":true}"#)];
     let groups = Groups { part: Part::AllGroups, views: [(0, view(&demo())), (1, view(&worker))].into() };
     let drawn = render(&groups, Shown { name: "demo", extended: false, format: Format::Topology });
@@ -192,7 +192,7 @@ Citus group: 1
 }
 
 #[test]
-fn a_cluster_that_is_just_being_made_says_so() {
+fn title_shows_initializing_or_uninitialized_cluster() {
     assert!(table(&[("initialize", "")], Format::Pretty).starts_with("+ Cluster: demo (initializing) "));
     assert!(table(&[], Format::Pretty).starts_with("+ Cluster: demo (uninitialized) "));
 }

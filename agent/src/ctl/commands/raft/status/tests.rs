@@ -37,14 +37,16 @@ fn peer(id: u64, voter: bool, matched: Option<u64>) -> PeerStatus {
     }
 }
 
-/// A leader, a follower, a voter that does not answer, one that never came, and a learner.
+/// Returns a view with a leader, a follower, an unreachable voter, a voter that never joined, and a learner.
 fn view() -> View {
     let mut leader = status(1, NodeRole::Leader);
     let absent = PeerStatus { absent: true, ..peer(4, true, None) };
     leader.peers = vec![peer(2, true, Some(121)), peer(3, true, None), absent, peer(5, false, Some(17))];
-    let seen = |status: Status| Seen { address: status.address.clone(), status: Ok(status) };
-    let silent = Seen { address: "10.0.0.3:2222".to_owned(), status: Err("connection refused".to_owned()) };
-    View { nodes: vec![seen(status(2, NodeRole::Follower)), seen(leader), silent, seen(status(5, NodeRole::Learner))] }
+    let responding = |status: Status| Seen { address: status.address.clone(), status: Ok(status) };
+    let unreachable = Seen { address: "10.0.0.3:2222".to_owned(), status: Err("connection refused".to_owned()) };
+    View {
+        nodes: vec![responding(status(2, NodeRole::Follower)), responding(leader), unreachable, responding(status(5, NodeRole::Learner))],
+    }
 }
 
 fn text(view: &View, shown: Shown) -> String {
@@ -52,28 +54,28 @@ fn text(view: &View, shown: Shown) -> String {
 }
 
 #[test]
-fn the_table_shows_what_the_leader_sees_and_what_the_nodes_say() {
+fn table_combines_leader_view_with_node_statuses() {
     insta::assert_snapshot!("raft_status", text(&view(), Shown::As(Format::Pretty)));
 }
 
 #[test]
-fn scripts_get_the_lines_that_they_know() {
+fn syncobj_format_matches_syncobj_admin() {
     insta::assert_snapshot!("raft_status_syncobj", text(&view(), Shown::Syncobj));
 }
 
 #[test]
-fn machines_get_everything_of_every_node_with_ids_as_text() {
+fn json_has_full_status_of_each_node_with_string_ids() {
     let nodes: Vec<Value> = serde_json::from_str(&text(&view(), Shown::As(Format::Json))).unwrap();
     assert_eq!(nodes.len(), 4);
     assert_eq!(nodes[1]["cluster"], json!("00000000000000000000000000000abc"));
     assert_eq!(nodes[1]["peers"][0]["id"], json!("0000000000000002"));
     assert_eq!(nodes[2], json!({"address": "10.0.0.3:2222", "problem": "connection refused"}));
     let tsv = text(&view(), Shown::As(Format::Tsv));
-    assert_eq!(tsv.lines().count(), 6, "a head and five members: {tsv}");
+    assert_eq!(tsv.lines().count(), 6, "expected a header and five members: {tsv}");
 }
 
 #[test]
-fn a_minority_is_shown_as_it_is() {
+fn node_without_quorum_reports_missing_leader() {
     let alone =
         Status { leader: None, has_quorum: false, peers: vec![peer(1, true, None), peer(2, true, None)], ..status(3, NodeRole::Candidate) };
     let view = View {
@@ -89,7 +91,7 @@ fn a_minority_is_shown_as_it_is() {
 }
 
 #[test]
-fn a_node_of_another_cluster_and_a_full_disk_are_pointed_out() {
+fn notes_report_foreign_node_and_full_disk() {
     let mut view = view();
     let foreign = Status { cluster: ClusterId(7), commit: 900, ..status(9, NodeRole::Follower) };
     view.nodes.push(Seen { address: foreign.address.clone(), status: Ok(foreign) });
@@ -102,7 +104,7 @@ fn a_node_of_another_cluster_and_a_full_disk_are_pointed_out() {
 }
 
 #[test]
-fn nobody_there_is_an_error_that_names_everybody() {
+fn error_lists_nodes_if_all_are_unreachable() {
     let view = View { nodes: vec![Seen { address: "a:1".to_owned(), status: Err("refused".to_owned()) }] };
     assert_eq!(view.best().unwrap_err().to_string(), "Cannot reach any node of the Raft cluster: a:1: refused");
 }
