@@ -40,27 +40,27 @@ async fn main() -> Outcome<()> {
 
 /// Creates a two-node cluster, shuts the leader down and reads its data from the other node.
 pub(crate) async fn run(bin_dir: &Path, directory: &Path) -> Outcome<()> {
-    let (store, peers) = (Server::new(Arc::new(BootClock)), Arc::new(InThisProgram::default()));
+    let (store, peers) = (Server::new(Arc::new(BootClock)), Arc::new(InProcessPeers::default()));
     let alice = start("alice", bin_dir, directory, &store, &peers).await?;
-    until("alice is the primary", async || alice.primary_lease().is_some()).await?;
+    wait_until("alice is the primary", async || alice.primary_lease().is_some()).await?;
     let bob = start("bob", bin_dir, directory, &store, &peers).await?;
     // A running standby may not be connected yet, and a shutdown sends the last WAL only to connected ones.
     let state = "SELECT state FROM pg_stat_replication WHERE application_name = 'bob'";
-    until("bob follows", async || sql(&alice, state).await.is_ok_and(|state| state == "streaming")).await?;
+    wait_until("bob follows", async || sql(&alice, state).await.is_ok_and(|state| state == "streaming")).await?;
     println!("alice is the primary, and bob follows");
 
     sql(&alice, "CREATE TABLE notes AS SELECT 'written at alice' AS note").await?;
     // Stops PostgreSQL and releases the lock once bob has all WAL.
     alice.send(Command::Shutdown).await?;
-    until("bob is the primary", async || bob.primary_lease().is_some()).await?;
+    wait_until("bob is the primary", async || bob.primary_lease().is_some()).await?;
     println!("bob is the primary; his note: {}", sql(&bob, "SELECT note FROM notes").await?);
 
     bob.send(Command::Shutdown).await?;
-    until("the engines have ended", async || alice.subscribe().has_changed().is_err() && bob.subscribe().has_changed().is_err()).await
+    wait_until("the engines have ended", async || alice.subscribe().has_changed().is_err() && bob.subscribe().has_changed().is_err()).await
 }
 
 /// Starts the engine of one node, which bootstraps the cluster or clones the leader.
-async fn start(name: &str, bin_dir: &Path, directory: &Path, store: &Arc<Server>, peers: &Arc<InThisProgram>) -> Outcome<EngineHandle> {
+async fn start(name: &str, bin_dir: &Path, directory: &Path, store: &Arc<Server>, peers: &Arc<InProcessPeers>) -> Outcome<EngineHandle> {
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let listen = ServerAddress { hosts: vec!["127.0.0.1".to_owned()], port };
     let user = |name: &str| Credentials::new(name, "a long random text");
@@ -90,28 +90,28 @@ async fn start(name: &str, bin_dir: &Path, directory: &Path, store: &Arc<Server>
     });
     engine.start().await?;
     peers.0.lock().unwrap_or_else(PoisonError::into_inner).push(handle.clone());
-    // The engine owns everything from here on. The handle reports when it exits.
+    // From here on the engine runs on its own. The handle reports when it exits.
     drop(tokio::spawn(engine.run()));
     Ok(handle)
 }
 
 /// Implements [`Peers`] with direct calls.
 #[derive(Debug, Default)]
-struct InThisProgram(Mutex<Vec<EngineHandle>>);
+struct InProcessPeers(Mutex<Vec<EngineHandle>>);
 
 #[async_trait]
-impl Peers for InThisProgram {
+impl Peers for InProcessPeers {
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)> {
         let nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for target in targets {
-            let answer = match nodes.iter().find(|node| node.me == target.name) {
+            let response = match nodes.iter().find(|node| node.me == target.name) {
                 Some(node) => node.answer_peer(deadline).await,
                 None => PeerAnswer::Unreachable,
             };
-            answers.push((target.name.clone(), answer));
+            responses.push((target.name.clone(), response));
         }
-        answers
+        responses
     }
 
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
@@ -130,7 +130,7 @@ impl Peers for InThisProgram {
     }
 }
 
-/// Runs one statement at a node, and returns the first value.
+/// Runs one statement on a node, and returns the first value.
 async fn sql(node: &EngineHandle, statement: &str) -> Outcome<String> {
     let settings = Arc::clone(&node.snapshot().settings);
     let (server, user) = (&settings.postgresql, &settings.postgresql.authentication.superuser);
@@ -147,12 +147,12 @@ async fn sql(node: &EngineHandle, statement: &str) -> Outcome<String> {
         .to_owned())
 }
 
-/// Waits for a condition that takes a few seconds.
-async fn until(what: &str, condition: impl AsyncFn() -> bool) -> Outcome<()> {
+/// Polls `condition` until it holds, for at most two minutes.
+async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) -> Outcome<()> {
     let deadline = Deadline::after(Duration::from_secs(120));
     while !condition().await {
         if deadline.has_passed() {
-            return Err(format!("timed out waiting until {what}").into());
+            return Err(format!("timed out waiting until {description}").into());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

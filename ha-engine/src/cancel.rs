@@ -8,23 +8,23 @@ use tokio::sync::watch;
 
 /// The requested level of cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Wish {
-    GoOn,
+enum Level {
+    Continue,
     /// Stop, unless an interruption would do damage.
     WindDown,
-    End,
+    Stop,
 }
 
 /// A cancellation token. Clones share the flag.
 #[derive(Clone, Debug)]
 pub struct Cancel {
-    wish: watch::Receiver<Wish>,
+    level: watch::Receiver<Level>,
     /// The lowest level that cancels the work.
-    heeds: Wish,
-    also: Option<Condition>,
+    threshold: Level,
+    extra_condition: Option<Condition>,
 }
 
-/// A second reason to cancel.
+/// An additional condition that cancels the work.
 #[derive(Clone)]
 struct Condition(Arc<AssertUnwindSafe<Box<dyn Fn() -> bool + Send + Sync>>>);
 
@@ -34,29 +34,29 @@ impl fmt::Debug for Condition {
     }
 }
 
-/// The side that cancels. Dropping it without cancelling lets the work finish.
+/// The handle that cancels its tokens. Dropping it without cancelling lets the work finish.
 #[derive(Debug)]
-pub struct CancelSource(watch::Sender<Wish>);
+pub struct CancelSource(watch::Sender<Level>);
 
 impl CancelSource {
-    /// A new flag, not cancelled.
+    /// Creates a source that is not cancelled.
     pub fn new() -> Self {
-        Self(watch::Sender::new(Wish::GoOn))
+        Self(watch::Sender::new(Level::Continue))
     }
 
-    /// A token that observes this source.
+    /// Returns a token that observes this source.
     pub fn token(&self) -> Cancel {
-        Cancel { wish: self.0.subscribe(), heeds: Wish::WindDown, also: None }
+        Cancel { level: self.0.subscribe(), threshold: Level::WindDown, extra_condition: None }
     }
 
-    /// Cancels. Idempotent.
+    /// Cancels all tokens of this source. Idempotent.
     pub fn cancel(&self) {
-        self.0.send_replace(Wish::End);
+        self.0.send_replace(Level::Stop);
     }
 
-    /// Cancels all work except what must not be interrupted, which stops only for [`CancelSource::cancel`].
+    /// Cancels all work except uninterruptible work, which stops only for [`CancelSource::cancel`].
     pub fn wind_down(&self) {
-        self.0.send_modify(|wish| *wish = Wish::WindDown.max(*wish));
+        self.0.send_modify(|level| *level = Level::WindDown.max(*level));
     }
 }
 
@@ -67,32 +67,32 @@ impl Default for CancelSource {
 }
 
 impl Cancel {
-    /// A token that is never cancelled.
+    /// Returns a token that is never cancelled.
     pub fn never() -> Self {
         CancelSource::new().token()
     }
 
-    /// The same token for work that must not be interrupted by a wind-down.
+    /// Returns a copy of this token that ignores a wind-down, for uninterruptible work.
     pub fn outright(&self) -> Self {
-        Self { heeds: Wish::End, ..self.clone() }
+        Self { threshold: Level::Stop, ..self.clone() }
     }
 
-    /// The same flag, which [`is_cancelled`](Self::is_cancelled) also reports while `condition` holds. The work evaluates the
-    /// condition itself, so the answer does not depend on which task runs first after the process was frozen.
+    /// Returns a copy of this token whose [`is_cancelled`](Self::is_cancelled) is also true while `condition` holds. The work evaluates
+    /// the condition itself, so the result does not depend on which task runs first after the process was frozen.
     pub(crate) fn or_when(&self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { also: Some(Condition(Arc::new(AssertUnwindSafe(Box::new(condition))))), ..self.clone() }
+        Self { extra_condition: Some(Condition(Arc::new(AssertUnwindSafe(Box::new(condition))))), ..self.clone() }
     }
 
-    /// Whether it was cancelled.
+    /// Whether the work has been cancelled.
     pub fn is_cancelled(&self) -> bool {
-        let wished = *self.wish.borrow() >= self.heeds;
-        wished || self.also.as_ref().is_some_and(|Condition(holds)| (holds.0)())
+        let is_requested = *self.level.borrow() >= self.threshold;
+        is_requested || self.extra_condition.as_ref().is_some_and(|Condition(holds)| (holds.0)())
     }
 
     /// Waits for the cancellation. Cancel safe.
     pub async fn cancelled(&self) {
-        let (mut wish, heeds) = (self.wish.clone(), self.heeds);
-        if wish.wait_for(|wish| *wish >= heeds).await.is_err() {
+        let (mut level, threshold) = (self.level.clone(), self.threshold);
+        if level.wait_for(|level| *level >= threshold).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -103,10 +103,10 @@ mod tests {
     use super::CancelSource;
 
     #[test]
-    fn what_must_not_be_left_half_done_heeds_only_an_outright_cancellation() {
+    fn outright_token_ignores_wind_down() {
         let source = CancelSource::new();
-        let (usual, outright) = (source.token(), source.token().outright());
-        let cancelled = || (usual.is_cancelled(), outright.is_cancelled());
+        let (normal, outright) = (source.token(), source.token().outright());
+        let cancelled = || (normal.is_cancelled(), outright.is_cancelled());
         assert_eq!(cancelled(), (false, false));
         source.wind_down();
         assert_eq!(cancelled(), (true, false));

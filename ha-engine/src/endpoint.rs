@@ -7,7 +7,7 @@ use dcs_core::host_port::{self, Bracketed};
 /// A `postgres://HOST:PORT/DATABASE` URL, as published in member keys. No credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnUrl {
-    /// The host, without brackets; a comma-separated list for several.
+    /// The host without brackets, or a comma-separated list of hosts.
     pub host: String,
     /// The port; 5432 if the URL has none.
     pub port: u16,
@@ -16,7 +16,7 @@ pub struct ConnUrl {
 }
 
 impl ConnUrl {
-    /// Reads a published URL; nothing if it is not one.
+    /// Parses a published URL. Returns `None` if `url` is malformed.
     pub fn parse(url: &str) -> Option<Self> {
         let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))?;
         let rest = rest.split(['?', '#']).next()?;
@@ -46,20 +46,20 @@ mod tests {
     use super::ConnUrl;
 
     #[test]
-    fn published_urls_are_read_and_written_back() {
+    fn published_urls_round_trip() {
         for url in ["postgres://10.0.0.1:5433/postgres", "postgres://[fe80::1]:5432/app"] {
             assert_eq!(ConnUrl::parse(url).expect("a published URL").to_string(), url);
         }
     }
 
     #[test]
-    fn missing_parts_have_their_defaults() {
+    fn missing_url_parts_get_defaults() {
         let url = ConnUrl::parse("postgres://db").expect("a host is enough");
         assert_eq!((url.host.as_str(), url.port, url.dbname), ("db", 5432, None));
     }
 
     #[test]
-    fn garbage_is_not_a_url() {
+    fn malformed_urls_are_rejected() {
         for url in ["", "http://x", "postgres://h:port/x", "postgres://[::1/x"] {
             assert_eq!(ConnUrl::parse(url), None, "{url}");
         }

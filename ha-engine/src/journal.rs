@@ -14,7 +14,7 @@ pub use crate::types::credentials::without_credentials;
 /// How many entries are kept.
 pub const CAPACITY: usize = 512;
 /// How many entries are searched for a repetition. A retried operation leaves several records per attempt.
-const LOOK_BACK: usize = 8;
+const REPEAT_SEARCH_DEPTH: usize = 8;
 /// The maximum age of an entry that counts as repeated.
 const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -38,17 +38,17 @@ pub struct Entry {
 pub struct Journal {
     entries: Arc<VecDeque<Arc<Entry>>>,
     next: u64,
-    /// The entries that the last cycle with records left or repeated.
+    /// The numbers of the entries that were added or repeated by the last cycle that had records.
     current: Vec<u64>,
 }
 
 impl Journal {
-    /// All entries, oldest first.
+    /// Returns all entries, oldest first.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.iter().map(AsRef::as_ref)
     }
 
-    /// How many older entries have been dropped.
+    /// Returns the number of older entries that have been dropped.
     pub fn forgotten(&self) -> u64 {
         self.next - u64::try_from(self.entries.len()).unwrap_or_default()
     }
@@ -69,7 +69,7 @@ impl Journal {
             let same = entries
                 .iter_mut()
                 .rev()
-                .take(LOOK_BACK)
+                .take(REPEAT_SEARCH_DEPTH)
                 .find(|entry| !current.contains(&entry.number) && entry.record.says_the_same_as(&record) && recent(entry));
             let number = match same {
                 Some(entry) => {
@@ -93,7 +93,7 @@ impl Journal {
     }
 }
 
-/// Records quote other programs, and the routes that show them need no credentials.
+/// Removes credentials from `record`. Records quote other programs' output, and the API routes that serve them are unauthenticated.
 fn redacted(mut record: Record) -> Record {
     for text in record.facts.iter_mut().map(|fact| &mut fact.value).chain([&mut record.what]) {
         *text = without_credentials(text);
@@ -119,20 +119,20 @@ mod tests {
     }
 
     #[test]
-    fn idle_cycles_count_and_leave_the_newest_facts() {
+    fn repeated_cycles_update_count_and_facts() {
         let mut journal = Journal::default();
         for cycle in 0..1000 {
-            // Longer than anything else is remembered: cycles may be far apart.
-            journal.take(vec![Record::new(Rule::LockFree, "free"), behind(cycle)], at(i64::try_from(cycle).expect("small") * 600));
+            // The interval exceeds `REPEATED_WITHIN`: consecutive cycles are merged even if they are far apart.
+            journal.take(vec![Record::new(Rule::LockFree, "free"), behind(cycle)], at(i64::try_from(cycle).expect("fits in i64") * 600));
         }
         assert_eq!(counts(&journal), [("lock.free", 1000), ("race.behind", 1000)]);
-        let entry = journal.entries().last().expect("one");
+        let entry = journal.entries().last().expect("an entry");
         assert_eq!((entry.first, entry.last), (at(0), at(999 * 600)));
         assert_eq!(entry.record.facts[0].value, "999");
     }
 
     #[test]
-    fn what_comes_again_after_something_else_is_a_new_entry() {
+    fn late_repeat_after_other_record_adds_new_entry() {
         let mut journal = Journal::default();
         journal.take(vec![behind(1)], at(0));
         journal.take(vec![Record::new(Rule::RaceWon, "won")], at(10));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_tried_again_and_again_does_not_push_out_everything_else() {
+    fn repeated_retries_are_merged_into_existing_entries() {
         let mut journal = Journal::default();
         for attempt in 0..100 {
             journal.take(vec![Record::new(Rule::Clone, "copying")], at(attempt * 10));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_is_bounded_and_tells_how_much_it_has_forgotten() {
+    fn journal_is_bounded_and_counts_dropped_entries() {
         let mut journal = Journal::default();
         for number in 0..CAPACITY + 10 {
             journal.take(vec![Record::new(Rule::RaceBehind, format!("b{number} is ahead"))], at(0));
@@ -162,12 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn who_has_read_it_keeps_what_was_read() {
+    fn cloned_journal_is_unaffected_by_later_records() {
         let mut journal = Journal::default();
         journal.take(vec![behind(1)], at(0));
-        let read = journal.clone();
+        let snapshot = journal.clone();
         journal.take(vec![behind(2)], at(1));
-        assert_eq!(counts(&read), [("race.behind", 1)]);
+        assert_eq!(counts(&snapshot), [("race.behind", 1)]);
         assert_eq!(counts(&journal), [("race.behind", 2)]);
     }
 }

@@ -1,10 +1,10 @@
-//! The routers that an agent knows, and its requests that they hold or move their clients before a planned stop.
+//! Tracks the routers that are registered with an agent, and requests that they hold or move their clients before a planned stop.
 //!
 //! ```text
 //!   CHECKPOINT ─► announce a hold ─► every router has drained, or `drain_timeout` ─► stop PostgreSQL ─► withdraw the hold
 //! ```
 //!
-//! Routers call the agent, so they need no listener and no key in the store. They affect only when a server stops, never whether.
+//! Routers call the agent, so they need no listener and no key in the store. They can delay a stop, but never prevent it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,20 +20,20 @@ use crate::settings::GlobalConfig;
 
 /// The longest time between two calls of a live router.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
-/// A router that has not called for this long is forgotten.
-const SILENCE: Duration = HEARTBEAT.saturating_add(Duration::from_secs(3));
-/// Each router occupies one connection of the REST API.
+/// A router's registration expires if it does not call for this long.
+const ROUTER_TTL: Duration = HEARTBEAT.saturating_add(Duration::from_secs(3));
+/// The maximum number of routers. Each occupies one connection of the REST API.
 const MAX_ROUTERS: usize = 256;
 
 /// A request to hold clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hold {
-    /// Identifies it within this process.
+    /// The ID of the hold, unique within this process.
     pub id: u64,
     /// When the primary stops, whether the routers have drained or not.
     pub drain_by: Instant,
-    /// When routers resume, whatever has happened.
+    /// When the hold expires and the routers resume unconditionally.
     pub until: Instant,
 }
 
@@ -46,15 +46,15 @@ pub struct TooManyRouters;
 #[derive(Clone, Copy, Debug)]
 struct Router {
     called_at: Instant,
-    /// The newest hold for which it has drained; 0 if none.
+    /// The ID of the newest hold for which the router has drained; 0 if none.
     drained: u64,
-    /// Whether it drains standbys too.
+    /// Whether the router also sends clients to standbys, and so drains them too.
     reads: bool,
 }
 
 impl Router {
     fn expires_at(&self) -> Instant {
-        self.called_at + SILENCE
+        self.called_at + ROUTER_TTL
     }
 }
 
@@ -63,7 +63,7 @@ struct Notice {
     hold: Option<Hold>,
     last_id: u64,
     closed: bool,
-    /// Until then, the routers of the previous agent process may not have called.
+    /// The time before which routers of the previous agent process may not have registered again.
     complete_at: Option<Instant>,
 }
 
@@ -93,7 +93,7 @@ impl Routers {
         self.record_call(name, drained, true)
     }
 
-    /// Delays drains for `time`, in which routers find an agent that has just begun to listen.
+    /// Delays drains for `time`, so that routers can register with an agent that has just begun to listen.
     pub fn await_calls(&self, time: Duration) {
         self.notice.send_modify(|notice| notice.complete_at = Some(Instant::now() + time));
     }
@@ -119,7 +119,7 @@ impl Routers {
         outcome
     }
 
-    /// Forgets a router that is shutting down.
+    /// Removes a router that is shutting down.
     pub fn unregister(&self, name: &str) {
         if self.known.send_if_modified(|known| known.remove(name).is_some()) {
             tracing::info!("router {name} disconnected");
@@ -130,7 +130,7 @@ impl Routers {
         !self.pending(u64::MAX, true).is_empty()
     }
 
-    /// The current request, unless it has expired.
+    /// Returns the current hold request, unless it has expired.
     pub fn hold(&self) -> Option<Hold> {
         self.notice.borrow().hold.filter(|hold| Instant::now() < hold.until)
     }
@@ -139,12 +139,12 @@ impl Routers {
     pub fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut notice = self.notice.subscribe();
         async move {
-            // The end of the last sender is a change too.
+            // Dropping the last sender also counts as a change.
             let _ = notice.changed().await;
         }
     }
 
-    /// Tells waiting calls that the agent is exiting.
+    /// Notifies waiting calls that the agent is exiting.
     pub fn close(&self) {
         self.notice.send_modify(|notice| notice.closed = true);
     }
@@ -154,46 +154,47 @@ impl Routers {
         self.notice.borrow().closed
     }
 
-    /// Prepares a planned stop. A leader runs a checkpoint of at most `checkpoint_limit`, then has all routers drain and hold. A replica has
-    /// them move its clients. Returns `None` if `postgres` is not running, there is no such router, or `quorate.drain_timeout` is 0.
+    /// Prepares a planned stop. A leader runs a checkpoint of at most `checkpoint_limit`, then requests that all routers drain and hold.
+    /// A replica requests that they move its clients. Returns `None` if `postgres` is not running, no router needs to drain, or
+    /// `quorate.drain_timeout` is 0.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future withdraws the hold.
     pub async fn drain(&self, postgres: &dyn Postgres, config: &GlobalConfig, checkpoint_limit: Option<Duration>) -> Option<Drained> {
-        let leads = self.must_drain(postgres, config).await?;
-        if leads {
+        let is_leader = self.must_drain(postgres, config).await?;
+        if is_leader {
             postgres.flush_buffers(checkpoint_limit).await;
         }
-        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, leads).await)
+        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, is_leader).await)
     }
 
-    /// The same for a server whose caller has run the checkpoint.
+    /// Like `drain`, for a caller that has already run the checkpoint.
     pub(crate) async fn drain_flushed(&self, postgres: &dyn Postgres, config: &GlobalConfig) -> Option<Drained> {
-        let leads = self.must_drain(postgres, config).await?;
-        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, leads).await)
+        let is_leader = self.must_drain(postgres, config).await?;
+        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, is_leader).await)
     }
 
-    /// How long a drain would take at most.
+    /// Returns the maximum duration of a drain.
     pub(crate) fn drain_time(&self, config: &GlobalConfig) -> Duration {
         if self.has_any() { config.drain().drain_timeout } else { Duration::ZERO }
     }
 
-    /// If there is anything to drain: whether the server leads.
+    /// Returns `None` if there is nothing to drain, and otherwise whether the server is the leader.
     async fn must_drain(&self, postgres: &dyn Postgres, config: &GlobalConfig) -> Option<bool> {
         let local = postgres.local();
-        let leads = matches!(local.role, Role::Primary | Role::StandbyLeader);
-        if !(leads || local.role == Role::Replica) || local.state != ServerState::Running || config.drain().drain_timeout.is_zero() {
+        let is_leader = matches!(local.role, Role::Primary | Role::StandbyLeader);
+        if !(is_leader || local.role == Role::Replica) || local.state != ServerState::Running || config.drain().drain_timeout.is_zero() {
             return None;
         }
         let complete_at = self.notice.borrow().complete_at;
         if let Some(moment) = complete_at {
             tokio::time::sleep_until(moment).await;
         }
-        (!self.pending(u64::MAX, leads).is_empty()).then_some(leads)
+        (!self.pending(u64::MAX, is_leader).is_empty()).then_some(is_leader)
     }
 
-    async fn hold_clients(&self, drain_timeout: Duration, hold_timeout: Duration, leads: bool) -> Drained {
+    async fn hold_clients(&self, drain_timeout: Duration, hold_timeout: Duration, is_leader: bool) -> Drained {
         let (began, mut id) = (Instant::now(), 0);
         self.notice.send_modify(|notice| {
             notice.last_id += 1;
@@ -203,7 +204,7 @@ impl Routers {
         let mut drained = Drained { routers: self.clone(), id, took: Duration::ZERO, late: Vec::new() };
         let (deadline, mut calls) = (Deadline::at(began + drain_timeout), self.known.subscribe());
         let late = loop {
-            let pending = self.pending(id, leads);
+            let pending = self.pending(id, is_leader);
             match pending.iter().map(|(_, expires_at)| *expires_at).min() {
                 Some(expiry) if !deadline.has_passed() => {
                     drop(deadline.earlier(Deadline::at(expiry)).bound("routers", calls.changed()).await)
@@ -220,10 +221,10 @@ impl Routers {
         drained
     }
 
-    /// The live routers that have not drained for the hold `id`, and when each would be forgotten.
-    fn pending(&self, id: u64, leads: bool) -> Vec<(String, Instant)> {
+    /// Returns the live routers that have not drained for the hold `id`, with the expiry time of each.
+    fn pending(&self, id: u64, is_leader: bool) -> Vec<(String, Instant)> {
         let (known, now) = (self.known.borrow(), Instant::now());
-        let pending = known.iter().filter(|(_, router)| (leads || router.reads) && router.drained < id && now < router.expires_at());
+        let pending = known.iter().filter(|(_, router)| (is_leader || router.reads) && router.drained < id && now < router.expires_at());
         pending.map(|(name, router)| (name.clone(), router.expires_at())).collect()
     }
 }
@@ -239,10 +240,10 @@ pub struct Drained {
 }
 
 impl Drained {
-    /// Lets the hold last for `lease` beyond the routers' next call.
+    /// Extends the hold until `lease` after the routers' next call.
     pub(crate) fn extend(&self, lease: Duration) {
         self.routers.notice.send_if_modified(|notice| {
-            notice.hold.iter_mut().filter(|hold| hold.id == self.id).for_each(|hold| hold.until = Instant::now() + SILENCE + lease);
+            notice.hold.iter_mut().filter(|hold| hold.id == self.id).for_each(|hold| hold.until = Instant::now() + ROUTER_TTL + lease);
             false
         });
     }
@@ -271,13 +272,13 @@ mod tests {
     const DRAIN: Duration = Duration::from_secs(5);
     const HOLD: Duration = Duration::from_secs(30);
 
-    fn with(names: &[&str]) -> Routers {
+    fn routers_named(names: &[&str]) -> Routers {
         let routers = Routers::default();
         names.iter().for_each(|name| routers.register(name, None).unwrap());
         routers
     }
 
-    /// Drains while `confirming` confirm after one second.
+    /// Runs a drain that the routers in `confirming` confirm after one second.
     async fn drain(routers: &Routers, confirming: &[&str]) -> Drained {
         let confirm = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -287,8 +288,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_waits_for_every_router_but_no_longer_than_its_timeout() {
-        let routers = with(&["a", "b"]);
+    async fn drain_waits_for_all_routers_until_timeout() {
+        let routers = routers_named(&["a", "b"]);
         let drained = drain(&routers, &["a", "b"]).await;
         assert_eq!((drained.took, drained.late.len()), (Duration::from_secs(1), 0));
         drop(drained);
@@ -300,9 +301,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_and_departed_routers_are_not_waited_for() {
-        let routers = with(&["silent"]);
-        tokio::time::sleep(SILENCE - Duration::from_secs(2)).await;
+    async fn drain_skips_expired_and_unregistered_routers() {
+        let routers = routers_named(&["silent"]);
+        tokio::time::sleep(ROUTER_TTL - Duration::from_secs(2)).await;
         routers.register("departed", None).unwrap();
         routers.unregister("departed");
         let drained = drain(&routers, &[]).await;
@@ -310,25 +311,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_confirmation_of_an_unknown_hold_does_not_count() {
+    async fn confirmation_of_unknown_hold_is_ignored() {
         let routers = Routers::default();
         routers.register("a", Some(7)).unwrap();
         assert_eq!(drain(&routers, &[]).await.late, ["a"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_waits_only_for_routers_that_send_it_clients() {
-        let routers = with(&["older or without readers"]);
+    async fn replica_drain_waits_only_for_reader_routers() {
+        let routers = routers_named(&["older or without readers"]);
         routers.register_reader("reader", None).unwrap();
         assert_eq!(routers.hold_clients(DRAIN, HOLD, false).await.late, ["reader"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_number_of_routers_is_limited() {
+    async fn registration_fails_beyond_router_limit() {
         let routers = Routers::default();
         (0..MAX_ROUTERS).for_each(|number| routers.register(&number.to_string(), None).unwrap());
         assert_eq!((routers.register("new", None), routers.register("0", None)), (Err(TooManyRouters), Ok(())));
-        tokio::time::sleep(SILENCE).await;
+        tokio::time::sleep(ROUTER_TTL).await;
         assert_eq!(routers.register("new", None), Ok(()));
     }
 }

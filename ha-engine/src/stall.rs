@@ -1,10 +1,10 @@
-//! Tells slow work from stuck work. Work that grows with the data has no deadline, only a limit on the time without progress.
+//! Distinguishes slow work from stuck work. Work that grows with the data has no deadline, only a limit on the time without progress.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Watches a reading that changes while some work progresses.
+/// Tracks a progress reading, which changes as long as the work advances.
 #[derive(Debug)]
 pub(crate) struct Stall<T> {
     limit: Duration,
@@ -17,12 +17,12 @@ impl<T: PartialEq> Stall<T> {
         Self { limit, last: None }
     }
 
-    /// Records `reading`, and returns whether it has not changed for the limit.
+    /// Records `reading`, and returns whether it has been unchanged for at least the limit.
     pub(crate) fn has_stalled(&mut self, reading: T) -> bool {
         self.unchanged_for(reading) >= self.limit
     }
 
-    /// Records `reading`, and returns for how long it has not changed.
+    /// Records `reading`, and returns how long it has been unchanged.
     pub(crate) fn unchanged_for(&mut self, reading: T) -> Duration {
         match &self.last {
             Some((known, since)) if *known == reading => since.elapsed(),
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_unchanged_reading_stalls() {
+    async fn only_unchanged_reading_counts_as_stall() {
         let mut stall = Stall::new(Duration::from_secs(5));
         for reading in 0..10 {
             assert!(!stall.has_stalled(reading));

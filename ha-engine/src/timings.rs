@@ -27,20 +27,20 @@ impl Histogram {
         self.sum += took;
     }
 
-    /// The cumulative count for each bound.
+    /// Returns the cumulative count for each bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
-        BOUNDS.iter().zip(self.counts).scan(0, |up_to_here, (bound, count)| {
-            *up_to_here += count;
-            Some((Duration::from_millis(*bound), *up_to_here))
+        BOUNDS.iter().zip(self.counts).scan(0, |cumulative, (bound, count)| {
+            *cumulative += count;
+            Some((Duration::from_millis(*bound), *cumulative))
         })
     }
 
-    /// The number of recorded durations.
+    /// Returns the number of recorded durations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The sum of all durations.
+    /// Returns the sum of all durations.
     pub fn sum(&self) -> Duration {
         self.sum
     }
@@ -51,7 +51,7 @@ impl Histogram {
 pub struct Timings {
     /// Whole cycles of the loop.
     pub cycles: Histogram,
-    /// Renewals of the leader lock, from the request to the answer that confirms it.
+    /// Renewals of the leader lock, from the request to the response that confirms it.
     pub renewals: Histogram,
     /// Takeovers, first phase: from seeing the leader lock free to acquiring it.
     pub locks_taken: Histogram,
@@ -75,12 +75,12 @@ enum Takeover {
 }
 
 impl Timings {
-    /// How long the primary could still have run when the last renewal was confirmed; `None` before the first one.
+    /// Returns the time that was left on the primary's lease when the last renewal was confirmed, or `None` before the first renewal.
     pub fn lease_margin(&self) -> Option<Duration> {
         self.margins.map(|(last, _)| last)
     }
 
-    /// The lowest [`Timings::lease_margin`] since the agent started.
+    /// Returns the lowest [`Timings::lease_margin`] since the agent started.
     pub fn lowest_lease_margin(&self) -> Option<Duration> {
         self.margins.map(|(_, lowest)| lowest)
     }
@@ -95,7 +95,7 @@ impl Timings {
         self.takeover = match self.takeover {
             Takeover::LockFree(since) if leads => {
                 self.locks_taken.add(now.saturating_since(since));
-                // A primary that takes its free lock back is not promoted.
+                // A primary that reacquires its lock needs no promotion.
                 if is_promoted { Takeover::None } else { Takeover::Promoting(now) }
             }
             Takeover::Promoting(since) if leads && is_promoted => {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_holds_everything_up_to_its_bound() {
+    fn buckets_are_cumulative_with_inclusive_bounds() {
         let mut histogram = Histogram::default();
         for milliseconds in [0, 5, 6, 60_000, 60_001] {
             histogram.add(Duration::from_millis(milliseconds));
@@ -131,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_is_measured_in_two_phases() {
+    fn takeover_is_measured_in_two_phases() {
         let mut timings = Timings::default();
         timings.see(at(0), false, false, Role::Replica);
         timings.see(at(10), true, false, Role::Replica);
         timings.see(at(11), true, false, Role::Replica);
-        // The view that was free is still the last one when the lock is taken.
+        // In the cycle that acquires the lock, the last cluster view still shows it as free.
         timings.see(at(13), true, true, Role::Replica);
         timings.see(at(14), false, true, Role::Promoted);
         timings.see(at(18), false, true, Role::Primary);
@@ -146,20 +146,20 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_else_took_over_is_not_counted() {
+    fn lost_election_and_failed_promotion_are_not_counted() {
         let mut timings = Timings::default();
         timings.see(at(10), true, false, Role::Replica);
         timings.see(at(12), false, false, Role::Replica);
         timings.see(at(20), true, false, Role::Replica);
         timings.see(at(21), true, true, Role::Replica);
-        // The promotion fails, and the lock is given back.
+        // The promotion fails, and the lock is released.
         timings.see(at(22), true, false, Role::Replica);
         timings.see(at(25), false, false, Role::Replica);
         assert_eq!((timings.locks_taken.count(), timings.promotions.count()), (1, 0));
     }
 
     #[test]
-    fn a_primary_that_takes_its_lock_back_is_not_promoted() {
+    fn primary_reacquiring_lock_records_no_promotion() {
         let mut timings = Timings::default();
         timings.see(at(10), true, false, Role::Primary);
         timings.see(at(11), true, true, Role::Primary);

@@ -17,19 +17,19 @@ use tokio::time::Instant;
 use crate::ports::{Watchdog, WatchdogError, WatchdogInfo};
 use crate::settings::{WatchdogDriver, WatchdogSettings};
 
-/// The option bits that count.
+/// The bits of `watchdog_info.options` that the agent checks.
 const CAN_SET_TIMEOUT: u32 = 0x80;
-const CLOSES_BY_MAGIC: u32 = 0x100;
-/// The byte that feeds a device, and the one that, written before it is closed, stops it.
+const MAGIC_CLOSE: u32 = 0x100;
+/// The keepalive byte, and the magic byte that disarms a device when it is written before closing.
 const FEED: &[u8] = b"1";
 const STOP: &[u8] = b"V";
 /// The initial timeout of the test device.
 const TESTING_TIMEOUT: i64 = 60;
-/// How long a named pipe may be without a reader, which reopens it after every close.
-const READER: Duration = Duration::from_secs(2);
-const LOOK_FOR_READER: Duration = Duration::from_millis(20);
+/// How long to wait for a named pipe's reader, which reopens the pipe after every close.
+const READER_TIMEOUT: Duration = Duration::from_secs(2);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Linux's watchdog interface, as far as it is used here.
+/// The required subset of Linux's watchdog interface.
 mod ioctl {
     /// `struct watchdog_info`.
     #[repr(C)]
@@ -62,12 +62,12 @@ struct Device {
 #[derive(Debug)]
 enum Kind {
     Linux,
-    /// The timeout that was set last.
+    /// The test driver, with the timeout that was set last.
     Testing(i64),
 }
 
-fn failed(what: &str) -> impl FnOnce(std::io::Error) -> WatchdogError {
-    move |error| WatchdogError(format!("{what}: {error}"))
+fn with_context(context: &str) -> impl FnOnce(std::io::Error) -> WatchdogError {
+    move |error| WatchdogError(format!("{context}: {error}"))
 }
 
 impl Device {
@@ -77,12 +77,12 @@ impl Device {
             WatchdogDriver::Testing => Kind::Testing(TESTING_TIMEOUT),
             WatchdogDriver::Unknown => return Err(std::io::ErrorKind::Unsupported.into()),
         };
-        // A pipe without a reader must not block. A real device never does.
+        // Opening a pipe without a reader must not block. A real device never blocks.
         let file = OpenOptions::new().write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
         Ok(Self { file, kind })
     }
 
-    #[expect(unsafe_code, reason = "the kernel fills a structure of ours that has the size the request says")]
+    #[expect(unsafe_code, reason = "the kernel fills a local structure of the size that the request encodes")]
     fn support(&self) -> Result<WatchdogInfo, WatchdogError> {
         use std::os::fd::AsRawFd;
 
@@ -98,18 +98,18 @@ impl Device {
             }
             // SAFETY: the descriptor is open, and `support` outlives the call.
             Kind::Linux => unsafe { ioctl::get_support(self.file.as_raw_fd(), &raw mut support) }
-                .map_err(|error| failed("Could not get information about watchdog device")(error.into()))?,
+                .map_err(|error| with_context("Could not get information about watchdog device")(error.into()))?,
         };
         let name = support.identity.split(|byte| *byte == 0).next().unwrap_or_default();
         Ok(WatchdogInfo {
             identity: String::from_utf8_lossy(name).into_owned(),
             firmware: support.firmware_version,
             can_set_timeout: support.options & CAN_SET_TIMEOUT != 0,
-            can_be_disabled: support.options & CLOSES_BY_MAGIC != 0,
+            can_be_disabled: support.options & MAGIC_CLOSE != 0,
         })
     }
 
-    #[expect(unsafe_code, reason = "the kernel reads and writes one number of ours")]
+    #[expect(unsafe_code, reason = "the kernel reads and writes one local integer")]
     fn set_timeout(&mut self, seconds: i64) -> Result<(), WatchdogError> {
         use std::os::fd::AsRawFd;
 
@@ -125,10 +125,10 @@ impl Device {
             // SAFETY: the descriptor is open, and `wanted` outlives the call.
             Kind::Linux => unsafe { ioctl::set_timeout(self.file.as_raw_fd(), &raw mut wanted) }.map(drop).map_err(Into::into),
         };
-        set.map_err(failed("Could not set timeout on watchdog device"))
+        set.map_err(with_context("Could not set timeout on watchdog device"))
     }
 
-    #[expect(unsafe_code, reason = "the kernel writes one number of ours")]
+    #[expect(unsafe_code, reason = "the kernel writes one local integer")]
     fn timeout(&self) -> Result<i64, WatchdogError> {
         use std::os::fd::AsRawFd;
 
@@ -137,17 +137,17 @@ impl Device {
             Kind::Testing(timeout) => return Ok(timeout),
             // SAFETY: the descriptor is open, and `timeout` outlives the call.
             Kind::Linux => unsafe { ioctl::get_timeout(self.file.as_raw_fd(), &raw mut timeout) }
-                .map_err(|error| failed("Could not get timeout on watchdog device")(error.into()))?,
+                .map_err(|error| with_context("Could not get timeout on watchdog device")(error.into()))?,
         };
         Ok(timeout.into())
     }
 
     fn feed(&mut self) -> Result<(), WatchdogError> {
-        self.file.write_all(FEED).map_err(failed("Could not send watchdog keepalive"))
+        self.file.write_all(FEED).map_err(with_context("Could not send watchdog keepalive"))
     }
 
     fn stop(&mut self) -> Result<(), WatchdogError> {
-        self.file.write_all(STOP).map_err(failed("Error while closing watchdog device"))
+        self.file.write_all(STOP).map_err(with_context("Error while closing watchdog device"))
     }
 }
 
@@ -158,12 +158,12 @@ impl MachineWatchdog {
     }
 
     /// Runs `work` on the open device on a blocking thread, because a device may be slow.
-    async fn with<T: Send + 'static>(
+    async fn with_device<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Device, &dyn Clock) -> Result<T, WatchdogError> + Send + 'static,
     ) -> Result<T, WatchdogError> {
         let (open, clock) = (Arc::clone(&self.open), Arc::clone(&self.clock));
-        outside(move || match lock(&open).as_mut() {
+        run_blocking(move || match lock(&open).as_mut() {
             Some(device) => work(device, &*clock),
             None => Err(WatchdogError("Watchdog device is closed".to_owned())),
         })
@@ -175,7 +175,7 @@ fn lock(open: &Mutex<Option<Device>>) -> MutexGuard<'_, Option<Device>> {
     open.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn outside<T: Send + 'static>(work: impl FnOnce() -> Result<T, WatchdogError> + Send + 'static) -> Result<T, WatchdogError> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, WatchdogError> + Send + 'static) -> Result<T, WatchdogError> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(WatchdogError(error.to_string())))
 }
 
@@ -185,22 +185,22 @@ impl Watchdog for MachineWatchdog {
         let began = Instant::now();
         loop {
             let (open, path, driver) = (Arc::clone(&self.open), settings.device.clone(), settings.driver);
-            let opened = outside(move || {
+            let opened = run_blocking(move || {
                 let opened = Device::open(&path, driver);
-                let unread = driver == WatchdogDriver::Testing
+                let has_no_reader = driver == WatchdogDriver::Testing
                     && opened.as_ref().is_err_and(|error| error.raw_os_error() == Some(Errno::ENXIO as i32));
-                if unread && began.elapsed() < READER {
+                if has_no_reader && began.elapsed() < READER_TIMEOUT {
                     return Ok(None);
                 }
-                let device = opened.map_err(failed("Can't open watchdog device"))?;
+                let device = opened.map_err(with_context("Can't open watchdog device"))?;
                 let device = lock(&open).insert(device).support();
                 device.map(Some)
             });
             match opened.await {
-                Ok(None) => tokio::time::sleep(LOOK_FOR_READER).await,
+                Ok(None) => tokio::time::sleep(READER_POLL_INTERVAL).await,
                 Ok(Some(info)) => return Ok(info),
                 Err(error) => {
-                    // Disarm a device that cannot be identified: it will not be fed.
+                    // Disarm a device that cannot be identified: it will receive no keepalives.
                     if lock(&self.open).is_some() {
                         self.close().await?;
                     }
@@ -211,20 +211,20 @@ impl Watchdog for MachineWatchdog {
     }
 
     async fn set_timeout(&self, seconds: i64) -> Result<(), WatchdogError> {
-        self.with(move |device, _| device.set_timeout(seconds)).await
+        self.with_device(move |device, _| device.set_timeout(seconds)).await
     }
 
     async fn timeout(&self) -> Result<i64, WatchdogError> {
-        self.with(|device, _| device.timeout()).await
+        self.with_device(|device, _| device.timeout()).await
     }
 
     async fn keepalive(&self, not_after: Moment) -> Result<bool, WatchdogError> {
-        self.with(move |device, clock| if clock.now() > not_after { Ok(false) } else { device.feed().map(|()| true) }).await
+        self.with_device(move |device, clock| if clock.now() > not_after { Ok(false) } else { device.feed().map(|()| true) }).await
     }
 
     async fn close(&self) -> Result<(), WatchdogError> {
         let open = Arc::clone(&self.open);
-        outside(move || {
+        run_blocking(move || {
             let mut open = lock(&open);
             if let Some(device) = open.as_mut() {
                 device.stop()?;
@@ -237,7 +237,7 @@ impl Watchdog for MachineWatchdog {
 
     async fn is_usable(&self, settings: &WatchdogSettings) -> bool {
         let path = settings.device.clone();
-        outside(move || Ok(access(&path, AccessFlags::W_OK).is_ok())).await.unwrap_or(false)
+        run_blocking(move || Ok(access(&path, AccessFlags::W_OK).is_ok())).await.unwrap_or(false)
     }
 }
 

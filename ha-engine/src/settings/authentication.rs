@@ -13,7 +13,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// The secret itself. Review every call for leaks.
+    /// Returns the secret in plain text. Review every call for leaks.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -38,7 +38,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// A role with a password.
+    /// Creates credentials from a role name and a password.
     pub fn new(username: impl Into<String>, password: impl Into<String>) -> Self {
         Self { username: Some(username.into()), password: Some(Secret::new(password)), options: BTreeMap::new() }
     }
@@ -47,16 +47,16 @@ impl Credentials {
 /// The agent's database users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authentication {
-    /// Local administration.
+    /// The user for local administration.
     pub superuser: Credentials,
-    /// Streaming replication and base backups.
+    /// The user for streaming replication and base backups.
     pub replication: Credentials,
-    /// `pg_rewind` and checks on the leader; the superuser if absent.
+    /// The user for `pg_rewind` and checks on the leader; the superuser if absent.
     pub rewind: Option<Credentials>,
 }
 
 impl Authentication {
-    /// The user for `pg_rewind` and checks on the leader.
+    /// Returns the user for `pg_rewind` and checks on the leader.
     pub fn rewind(&self) -> &Credentials {
         self.rewind.as_ref().unwrap_or(&self.superuser)
     }

@@ -11,32 +11,32 @@ use super::health::Reader;
 use super::repository::MOST_DAYS;
 use super::values;
 
-/// Replaces an invalid schedule, so that a typo does not end the backups.
+/// The fallback for an invalid schedule, so that a typo does not stop the backups.
 const NIGHTLY: &str = "0 2 * * *";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The longest cron expression, in bytes.
-const LONGEST_SCHEDULE: usize = 200;
+/// The maximum length of a cron expression, in bytes.
+const MAX_SCHEDULE_LEN: usize = 200;
 
-const MOST_PROCESSES: usize = 64;
+const MAX_PROCESSES: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) struct BackupPolicy {
     pub(crate) schedule: Option<Schedule>,
-    /// Without one, a backup is a full one once a week.
+    /// The schedule of full backups. Without one, one backup a week is a full backup.
     pub(crate) full_schedule: Option<Schedule>,
     pub(crate) rehearsal_schedule: Option<Schedule>,
     /// How far back a restore must reach. Without a valid value, nothing expires.
     pub(crate) retention_days: Option<u32>,
     processes: Option<usize>,
-    /// A backup that takes longer is killed, and counts as failed.
+    /// The time after which a backup is killed and counts as failed.
     pub(crate) timeout: Duration,
-    /// Whether `timeout` is the operator's. Otherwise a backup continues beyond it while it makes progress.
+    /// Whether the operator has set `timeout`. Otherwise a backup continues beyond it while it makes progress.
     pub(crate) is_timeout_set: bool,
 }
 
 impl BackupPolicy {
-    /// Reads the policy. An invalid value has its default and a warning.
+    /// Parses the policy. An invalid value is replaced by its default and produces a warning.
     pub(crate) fn read(document: &Map<String, Value>) -> (Self, Vec<String>) {
         let mut reader = Reader::new(document);
         let wanted = format!("a cron expression with five fields, such as the nightly `{NIGHTLY}`");
@@ -54,19 +54,19 @@ impl BackupPolicy {
             // PostgreSQL's rules for numbers would read `030` as 24.
             values::text(value).parse().ok().filter(|days| (1..=MOST_DAYS).contains(days))
         });
-        let processes = reader.get("backup_processes", &format!("a number between 1 and {MOST_PROCESSES}"), |value| {
-            usize::try_from(values::int(value, None)?).ok().filter(|count| (1..=MOST_PROCESSES).contains(count))
+        let processes = reader.get("backup_processes", &format!("a number between 1 and {MAX_PROCESSES}"), |value| {
+            usize::try_from(values::int(value, None)?).ok().filter(|count| (1..=MAX_PROCESSES).contains(count))
         });
         let is_timeout_set = seconds.is_some();
         (Self { schedule, full_schedule, rehearsal_schedule, retention_days, processes, timeout, is_timeout_set }, reader.warnings)
     }
 
-    /// How many processes pgBackRest uses. The default leaves half of a larger host to the database.
+    /// Returns the number of processes that pgBackRest uses. The default leaves half of a larger host's CPUs to the database.
     pub(crate) fn processes(&self) -> usize {
         self.processes.unwrap_or_else(|| (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(2, 8))
     }
 
-    /// The times of all backups, whether full or differential.
+    /// Returns the combined schedule of full and differential backups.
     pub(crate) fn all_schedules(&self) -> Option<Schedule> {
         let times = Vec::from_iter(self.schedule.iter().chain(&self.full_schedule).flat_map(|schedule| schedule.0.clone()));
         (!times.is_empty()).then_some(Schedule(times))
@@ -81,14 +81,14 @@ pub(crate) struct Schedule(Vec<Times>);
 #[derive(Clone, Debug)]
 struct Times {
     in_zone: Crontab,
-    /// The same expression in UTC, and the zone, if it names one.
-    on_the_clock: Option<(Crontab, TimeZone)>,
+    /// The same expression evaluated in UTC, and its time zone. Only present if the expression names a zone.
+    wall_clock: Option<(Crontab, TimeZone)>,
 }
 
 impl Schedule {
-    /// Refuses an expression that never matches, such as one for February 30.
+    /// Parses a cron expression. Rejects one that never matches, such as one for February 30.
     fn parse(text: &str) -> Option<Self> {
-        if text.len() > LONGEST_SCHEDULE {
+        if text.len() > MAX_SCHEDULE_LEN {
             return None;
         }
         let mut options = ParseOptions::default();
@@ -98,11 +98,11 @@ impl Schedule {
         let words = Vec::from_iter(text.split_whitespace());
         let without_zone = words.get(..5).filter(|_| words.len() > 5).map(|fields| fields.join(" "));
         let in_utc = without_zone.and_then(|fields| cronexpr::parse_crontab_with(&fields, options).ok());
-        Some(Self(vec![Times { in_zone, on_the_clock: in_utc.map(|times| (times, first.time_zone().clone())) }]))
+        Some(Self(vec![Times { in_zone, wall_clock: in_utc.map(|times| (times, first.time_zone().clone())) }]))
     }
 
     pub(crate) fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        self.0.iter().flat_map(|times| [times.next_existing(time), times.next_on_the_clock(time)]).flatten().min()
+        self.0.iter().flat_map(|times| [times.next_existing(time), times.next_by_wall_clock(time)]).flatten().min()
     }
 }
 
@@ -111,9 +111,9 @@ impl Times {
         Some(self.in_zone.find_next(after).ok()?.timestamp())
     }
 
-    /// Also finds a time that the start of daylight saving time skips, and moves it by the skipped hour.
-    fn next_on_the_clock(&self, after: Timestamp) -> Option<Timestamp> {
-        let (in_utc, zone) = self.on_the_clock.as_ref()?;
+    /// Returns the next match by wall-clock time. A time that the start of daylight saving time skips is moved by the skipped hour.
+    fn next_by_wall_clock(&self, after: Timestamp) -> Option<Timestamp> {
+        let (in_utc, zone) = self.wall_clock.as_ref()?;
         let clock = TimeZone::UTC.to_timestamp(zone.to_datetime(after)).ok()?;
         let next = zone.to_timestamp(in_utc.find_next(clock).ok()?.datetime()).ok()?;
         (next > after).then_some(next)
@@ -156,7 +156,7 @@ mod tests {
 
     /// Berlin's clocks jump from 02:00 to 03:00 on 2027-03-28.
     #[test]
-    fn time_that_daylight_saving_skips_still_has_its_backup() {
+    fn backup_runs_when_daylight_saving_skips_its_time() {
         let schedule = Schedule::parse("30 2 * * * Europe/Berlin").unwrap();
         let times = std::iter::successors("2027-03-27T00:00:00Z".parse().ok(), |time| schedule.next_after(*time));
         let times = Vec::from_iter(times.skip(1).take(3).map(|time| time.to_string()));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_timeouts_are_reported_and_become_a_day() {
+    fn invalid_timeouts_are_reported_and_default_to_one_day() {
         for (value, seconds, warnings) in [(json!("2h"), 7200, 0), (json!(0), 86_400, 1), (json!(i64::MAX), 86_400, 1)] {
             let (policy, reported) = read(&json!({"backup_timeout": value}));
             assert_eq!((policy.timeout.as_secs(), reported.len()), (seconds, warnings), "{value}");
@@ -181,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_schedule_panics(text in "([-0-9*/,LW#?+é]{1,4} ){4,6}") {
+        fn arbitrary_schedule_never_panics(text in "([-0-9*/,LW#?+é]{1,4} ){4,6}") {
             read(&json!({"backup_schedule": text}));
         }
     }

@@ -18,7 +18,7 @@ pub enum CommandOption {
 /// The `bootstrap` section.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BootstrapSettings {
-    /// The dynamic configuration of a new cluster, before the timeout rule.
+    /// The dynamic configuration of a new cluster, before `ttl`, `loop_wait` and `retry_timeout` are adjusted.
     pub dcs: Map<String, Value>,
     /// How the data directory is created.
     pub method: BootstrapMethod,
@@ -35,7 +35,7 @@ pub struct BootstrapSettings {
 /// A user of a new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BootstrapUser {
-    /// Name and password.
+    /// The role name and password.
     pub credentials: Credentials,
     /// Role attributes in SQL syntax: `CREATEDB`, `NOLOGIN`, …
     pub attributes: Vec<String>,
@@ -47,15 +47,15 @@ pub enum BootstrapMethod {
     /// `initdb`.
     #[default]
     Initdb,
-    /// A command of the operator.
+    /// A custom command that the operator provides.
     Custom {
         /// The method's name.
         name: String,
         /// Program and arguments.
         command: CommandLine,
-        /// Whether `--scope` and `--datadir` are left out.
+        /// Whether `--scope` and `--datadir` are omitted.
         no_params: bool,
-        /// Whether recovery settings left by the command stay.
+        /// Whether recovery settings that the command writes are kept.
         keep_existing_recovery_conf: bool,
         /// Recovery settings for the first start.
         recovery_conf: Option<BTreeMap<String, String>>,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::value::guc_text;
 use super::{EffectiveSettings, PostgresSettings, cluster_wide, values};
 
-/// The suffix of the keys that apply in `role`.
+/// Returns the suffix of the keys that apply in `role`.
 pub(crate) const fn suffix(role: Role) -> Option<&'static str> {
     match role {
         Role::Primary | Role::Promoted => Some("primary"),
@@ -23,7 +23,7 @@ pub(crate) fn is_used(settings: &PostgresSettings) -> bool {
     settings.replica_method_sections.keys().any(|key| ["parameters_", "pg_hba_", "pg_ident_"].iter().any(|prefix| key.starts_with(prefix)))
 }
 
-/// `settings` as they apply in `role`. Parameters that must be the same on all members are skipped.
+/// Returns `settings` as they apply in `role`. Overrides of parameters that must match on all members are ignored.
 pub(crate) fn resolve(settings: &Arc<EffectiveSettings>, role: Role) -> Arc<EffectiveSettings> {
     let Some(suffix) = suffix(role).filter(|_| is_used(&settings.postgresql)) else { return Arc::clone(settings) };
     let own = |key: &str| settings.postgresql.replica_method_sections.get(&format!("{key}_{suffix}"));
@@ -43,7 +43,7 @@ pub(crate) fn resolve(settings: &Arc<EffectiveSettings>, role: Role) -> Arc<Effe
     Arc::new(resolved)
 }
 
-/// `settings` as they apply in each role that a member of this cluster can have, without repetitions.
+/// Returns `settings` as they apply in each role that a member of this cluster can have, without duplicates.
 pub(crate) fn variants(settings: &Arc<EffectiveSettings>) -> Vec<Arc<EffectiveSettings>> {
     let leader = if settings.global.standby_cluster.is_some() { Role::StandbyLeader } else { Role::Primary };
     let mut all = vec![resolve(settings, leader), resolve(settings, Role::Replica)];
@@ -59,7 +59,7 @@ mod tests {
     use crate::settings::{Authentication, BootstrapSettings, InCode, ServerAddress};
 
     #[test]
-    fn each_role_gets_its_own_settings() {
+    fn each_role_resolves_to_its_own_settings() {
         let listen = ServerAddress { hosts: vec!["a".to_owned()], port: 5432 };
         let mut postgresql = PostgresSettings::new("demo", "data", listen, Authentication::default());
         postgresql.parameters.insert("work_mem".to_owned(), "base".to_owned());

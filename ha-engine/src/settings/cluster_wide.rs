@@ -8,19 +8,19 @@ use super::values;
 /// One cluster-wide parameter.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterWide {
-    /// Its name.
+    /// The parameter's name.
     pub name: &'static str,
-    /// Its value if the dynamic configuration has none, or a bad one; `None` if it comes from the node's own settings, or
-    /// depends on the major.
+    /// The value to use if the dynamic configuration has no valid one. `None` if the value comes from the node's own settings, or depends
+    /// on the major version.
     pub default: Option<&'static str>,
-    /// The value named in the warning about a bad one.
+    /// The default that the warning about an invalid value names.
     fallback: &'static str,
     rule: Rule,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Rule {
-    /// Never accepted: the node's own settings decide.
+    /// Never accepted: the value comes from the node's own settings.
     Never,
     OneOf(&'static [&'static str]),
     True,
@@ -36,7 +36,7 @@ const fn parameter(name: &'static str, default: Option<&'static str>, rule: Rule
     ClusterWide { name, default, fallback, rule }
 }
 
-/// All of them.
+/// All cluster-wide parameters.
 pub const CLUSTER_WIDE: [ClusterWide; 15] = [
     parameter("listen_addresses", None, Rule::Never),
     parameter("port", None, Rule::Never),
@@ -55,7 +55,7 @@ pub const CLUSTER_WIDE: [ClusterWide; 15] = [
     parameter("wal_log_hints", Some("on"), Rule::Boolean),
 ];
 
-/// The parameters that a standby must not have lower than its primary, with their labels in the output of `pg_controldata`.
+/// The parameters that must be at least as high on a standby as on its primary, with their labels in the output of `pg_controldata`.
 #[doc(hidden)]
 pub const AT_LEAST_THE_PRIMARYS: [(&str, &str); 5] = [
     ("max_connections", "max_connections setting"),
@@ -65,17 +65,17 @@ pub const AT_LEAST_THE_PRIMARYS: [(&str, &str); 5] = [
     ("max_wal_senders", "max_wal_senders setting"),
 ];
 
-/// The cluster-wide parameter `name`, in any case.
+/// Looks up the cluster-wide parameter `name`, ignoring case.
 pub fn find(name: &str) -> Option<&'static ClusterWide> {
     CLUSTER_WIDE.iter().find(|parameter| parameter.name.eq_ignore_ascii_case(name))
 }
 
 impl ClusterWide {
-    /// The value to use for what the dynamic configuration says; whole numbers are written in decimal.
+    /// Validates a value from the dynamic configuration, and returns the value to use. Integers are normalized to decimal.
     ///
     /// # Errors
     ///
-    /// The value cannot be used: the default applies, and the error is the warning to log.
+    /// The value is invalid: the default applies, and the error is the warning to log.
     pub fn accept(&self, value: &Value) -> Result<Value, String> {
         let text = values::text(value);
         let accepted = match self.rule {
@@ -105,7 +105,7 @@ mod tests {
 
     /// Must hold: C13-1, C13-2
     #[test]
-    fn bad_values_are_refused_with_the_default() {
+    fn invalid_values_are_rejected_naming_the_default() {
         let refused = [
             ("max_connections", json!(10), "10", "100"),
             ("max_connections", json!("many"), "many", "100"),
@@ -124,8 +124,8 @@ mod tests {
     }
 
     #[test]
-    fn good_values_are_taken_and_numbers_normalised() {
-        let taken = [
+    fn valid_values_are_accepted_and_numbers_normalized() {
+        let accepted = [
             ("max_connections", json!("0x100"), json!(256)),
             ("max_connections", json!(25), json!(25)),
             ("Max_Connections", json!("200"), json!(200)),
@@ -136,13 +136,13 @@ mod tests {
             ("wal_keep_size", json!("1GB"), json!("1GB")),
             ("wal_keep_size", json!(64), json!(64)),
         ];
-        for (name, value, expected) in taken {
+        for (name, value, expected) in accepted {
             assert_eq!(accept(name, &value), Ok(expected), "{name}={value}");
         }
     }
 
     #[test]
-    fn every_default_would_be_accepted() {
+    fn every_default_passes_validation() {
         for parameter in CLUSTER_WIDE.iter().filter(|parameter| !matches!(parameter.rule, Rule::Never)) {
             assert!(parameter.accept(&json!(parameter.fallback)).is_ok(), "{parameter:?}");
         }

@@ -1,4 +1,4 @@
-//! Commands as configured: split like a shell splits words, and run without one.
+//! Configured commands, which are split into words by shell rules and run without a shell.
 
 use super::shell_words::{self, Unbalanced};
 
@@ -14,10 +14,10 @@ pub struct CommandLine {
 /// Why a string is not a valid command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotACommand {
-    /// There is no word in it.
+    /// The string names no program.
     #[error("it is empty")]
     Empty,
-    /// It cannot be split into words.
+    /// The string cannot be split into words.
     #[error(transparent)]
     Unbalanced(#[from] Unbalanced),
 }
@@ -27,7 +27,7 @@ impl CommandLine {
     ///
     /// # Errors
     ///
-    /// There is no word, a quotation is not closed, or nothing follows the last backslash.
+    /// `text` names no program, has an unterminated quote, or ends with a backslash.
     pub fn split(text: &str) -> Result<Self, NotACommand> {
         let mut words = shell_words::split(text)?.into_iter();
         let program = words.next().filter(|program| !program.is_empty()).ok_or(NotACommand::Empty)?;
@@ -41,14 +41,14 @@ mod tests {
 
     /// Must hold: P15-3
     #[test]
-    fn words_are_split_like_a_shell_does() {
+    fn command_is_split_by_shell_rules() {
         let command = CommandLine::split(r#"/bin/run "a b" 'c "d' e\ f g"h"i '' "x\"y\z""#).expect("balanced");
         assert_eq!(command.program, "/bin/run");
         assert_eq!(command.arguments, ["a b", "c \"d", "e f", "ghi", "", "x\"y\\z"]);
     }
 
     #[test]
-    fn what_has_no_program_is_refused() {
+    fn empty_or_unbalanced_command_is_rejected() {
         assert!(matches!(CommandLine::split("a 'b"), Err(NotACommand::Unbalanced(_))));
         assert_eq!(CommandLine::split("  "), Err(NotACommand::Empty));
         assert_eq!(CommandLine::split("'' a"), Err(NotACommand::Empty));

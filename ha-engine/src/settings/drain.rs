@@ -7,25 +7,25 @@ use serde_json::{Map, Value};
 use super::health::Reader;
 use super::values;
 
-const MOST_SECONDS: u64 = 3600;
+const MAX_SECONDS: u64 = 3600;
 
-/// How long a planned stop of the primary waits for routers, and routers for the next primary.
+/// How long a planned stop of the primary waits for routers, and how long routers wait for the next primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DrainPolicy {
-    /// Zero turns draining off.
+    /// How long a stop waits for the routers to drain. Zero turns draining off.
     pub(crate) drain_timeout: Duration,
-    /// Counted from the end of `drain_timeout`.
+    /// How long the routers hold their clients, counted from the end of `drain_timeout`.
     pub(crate) hold_timeout: Duration,
 }
 
 impl DrainPolicy {
-    /// Reads the policy. An invalid value has its default and a warning.
+    /// Parses the policy. An invalid value is replaced by its default and produces a warning.
     pub(crate) fn read(document: &Map<String, Value>) -> (Self, Vec<String>) {
         let mut reader = Reader::new(document);
-        let seconds = |least: u64| {
+        let seconds = |minimum: u64| {
             move |value: &Value| {
                 let seconds = u64::try_from(values::int(value, Some("s"))?).ok()?;
-                (least..=MOST_SECONDS).contains(&seconds).then(|| Duration::from_secs(seconds))
+                (minimum..=MAX_SECONDS).contains(&seconds).then(|| Duration::from_secs(seconds))
             }
         };
         let drain_timeout = reader.get("drain_timeout", "0 (off), or at most 3600 seconds", seconds(0)).unwrap_or(Duration::from_secs(5));
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drain_settings_have_defaults_and_invalid_values_are_reported() {
+    fn drain_settings_fall_back_to_defaults_with_warnings() {
         for (section, expected) in [
             (json!(null), (5, 30, 0)),
             (json!({"drain_timeout": 0, "hold_timeout": "2min"}), (0, 120, 0)),

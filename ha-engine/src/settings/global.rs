@@ -31,12 +31,12 @@ pub enum SyncMode {
 /// When the lease guard is armed on a primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LeaseGuardMode {
-    /// When another member could take over, and not in pause.
+    /// Armed when another member could take over, except in pause.
     #[default]
     Automatic,
-    /// Never.
+    /// Never armed.
     Off,
-    /// Always, outside pause.
+    /// Always armed, except in pause.
     On,
 }
 
@@ -49,7 +49,7 @@ pub struct StandbyCluster {
     pub port: Option<u16>,
     /// Slot on the remote node.
     pub primary_slot_name: Option<String>,
-    /// Methods for building members.
+    /// The methods for creating replicas.
     pub create_replica_methods: Vec<String>,
     /// `restore_command` of all members.
     pub restore_command: Option<String>,
@@ -62,7 +62,7 @@ pub struct StandbyCluster {
 /// The dynamic configuration as the engine uses it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GlobalConfig {
-    /// The document as stored, with everything that this version does not know.
+    /// The document as stored, including keys that this version does not know.
     pub document: Map<String, Value>,
     /// How long the lock outlives its last renewal. 20 s or more; 5 s or more with `quorate.low_ttl`.
     pub ttl: Duration,
@@ -70,11 +70,11 @@ pub struct GlobalConfig {
     pub loop_wait: Duration,
     /// The timeout for store operations. 3 s or more; 1 s or more with `quorate.low_ttl`.
     pub retry_timeout: Duration,
-    /// Replicas lagging more, in bytes, may not be elected.
+    /// The maximum lag, in bytes, at which a replica may be elected.
     pub maximum_lag_on_failover: i64,
     /// How many lines of timeline history are kept; 0 means all.
     pub max_timelines_history: usize,
-    /// Whether nodes on an older timeline may not be elected.
+    /// Whether nodes on an older timeline are excluded from elections.
     pub check_timeline: bool,
     /// How long a crashed primary may take to start; zero means failing over at once.
     pub primary_start_timeout: Duration,
@@ -82,13 +82,13 @@ pub struct GlobalConfig {
     pub primary_stop_timeout: Duration,
     /// Whether commits wait for standbys.
     pub synchronous_mode: SyncMode,
-    /// Whether commits wait even if no standby is there.
+    /// Whether commits wait even if no standby is available.
     pub synchronous_mode_strict: bool,
-    /// Wanted number of synchronous standbys.
+    /// The desired number of synchronous standbys.
     pub synchronous_node_count: u32,
-    /// Standbys lagging more, in bytes, are not eligible; 0 or less means no test.
+    /// The maximum lag, in bytes, at which a standby may be synchronous; 0 or less disables the check.
     pub maximum_lag_on_syncnode: i64,
-    /// Whether the primary may continue when only the store is lost.
+    /// Whether the primary may keep running when only the store is unreachable.
     pub failsafe_mode: bool,
     /// Maintenance mode.
     pub pause: bool,
@@ -96,7 +96,7 @@ pub struct GlobalConfig {
     pub member_slots_ttl: Duration,
     /// Permanent slots, as configured.
     pub slots: Map<String, Value>,
-    /// Slots that are left alone, as configured.
+    /// Slots that the agent does not manage, as configured.
     pub ignore_slots: Vec<Value>,
     /// The remote cluster, if this is a standby cluster.
     pub standby_cluster: Option<StandbyCluster>,
@@ -107,18 +107,18 @@ pub struct GlobalConfig {
 }
 
 impl GlobalConfig {
-    /// How long a clean stop of a primary may take before it becomes an immediate one; `None` means no limit. A limit applies only when
-    /// standbys have every acknowledged commit.
+    /// Returns how long a clean stop of a primary may take before it becomes an immediate one; `None` means no limit. A limit applies only
+    /// when standbys have every acknowledged commit.
     pub fn stop_timeout(&self) -> Option<Duration> {
         Some(self.primary_stop_timeout).filter(|limit| self.synchronous_mode != SyncMode::Off && !limit.is_zero())
     }
 
-    /// How long a primary may take to start after a planned stop.
+    /// Returns how long a primary may take to start after a planned stop.
     pub(crate) fn restart_timeout(&self) -> Duration {
         self.health().restart_timeout.unwrap_or(self.primary_start_timeout)
     }
 
-    /// The timings, as the store needs them.
+    /// Returns the timing settings for the store.
     pub fn timing(&self) -> Timing {
         Timing { ttl: self.ttl, loop_wait: self.loop_wait, retry_timeout: self.retry_timeout }
     }
@@ -129,7 +129,7 @@ impl GlobalConfig {
         is_in_document || self.maximum_lag_on_failover != DEFAULT_MAXIMUM_LAG
     }
 
-    /// How long a standby that still receives WAL delays an election.
+    /// Returns how long a standby that still receives WAL delays an election.
     pub(crate) fn primary_race_backoff(&self) -> Duration {
         let seconds = self.document.get("primary_race_backoff").and_then(|value| values::int(value, None));
         Duration::from_secs(seconds.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or_default())

@@ -15,11 +15,11 @@ use super::{BootstrapSettings, EffectiveSettings, GlobalConfig, PostgresSettings
 pub struct InCode(EffectiveSettings, Option<String>);
 
 impl InCode {
-    /// Settings for the node `name` of the cluster `scope`. `api_url` is published as the address at which peers reach it.
+    /// Creates settings for the node `name` of the cluster `scope`. `api_url` is published as the address at which peers reach it.
     ///
     /// # Errors
     ///
-    /// `bootstrap.dcs` cannot be used.
+    /// `bootstrap.dcs` is invalid.
     pub fn new(
         name: MemberName,
         scope: &str,
@@ -60,7 +60,7 @@ impl InCode {
         Self(self.0, Some(site.into()))
     }
 
-    /// The initial settings.
+    /// Returns the initial settings.
     pub fn settings(&self) -> Arc<EffectiveSettings> {
         Arc::new(self.0.clone())
     }

@@ -46,7 +46,7 @@ pub use self::repository::Repository;
 pub(crate) use self::wal::WalPolicy;
 pub use self::watchdog::{WatchdogDriver, WatchdogMode, WatchdogSettings};
 
-/// Everything that is configured for this node, with the dynamic configuration applied.
+/// The complete configuration of this node, with the dynamic configuration applied.
 #[derive(Clone, Debug)]
 pub struct EffectiveSettings {
     /// The cluster-wide settings.
@@ -55,9 +55,9 @@ pub struct EffectiveSettings {
     pub name: MemberName,
     /// The name of the cluster.
     pub scope: String,
-    /// The tags of this node, as published (truthy predefined tags, custom ones as they are).
+    /// The tags of this node, as published: the predefined tags that are truthy, and custom tags unchanged.
     pub tags: Tags,
-    /// How others reach the REST API of this node: `http(s)://HOST:PORT/patroni`.
+    /// The URL at which other members reach the REST API of this node: `http(s)://HOST:PORT/patroni`.
     pub api_url: String,
     /// The `bootstrap` section. A node without one never initializes a cluster.
     pub bootstrap: Option<BootstrapSettings>,
@@ -84,11 +84,11 @@ pub fn fits_application_name(name: &str) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct SettingsError {
-    /// What is wrong: names the file or key, and the remedy.
+    /// The error message, which names the file or key and the remedy.
     pub message: String,
 }
 
-/// What a node's host has recorded outside the node's volumes.
+/// The membership record that a node's host keeps outside the node's volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Membership {
@@ -101,10 +101,10 @@ pub enum Membership {
     VolumeMissing(String),
 }
 
-/// Where settings come from. The agent implements it over its local configuration.
+/// The source of the settings. The agent implements it over its local configuration.
 #[async_trait]
 pub trait SettingsSource: Send + Sync + fmt::Debug {
-    /// The effective settings with `dynamic` as the dynamic configuration.
+    /// Returns the effective settings with `dynamic` as the dynamic configuration.
     ///
     /// # Errors
     ///
@@ -123,12 +123,12 @@ pub trait SettingsSource: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// The two are incompatible; the previous local configuration stays in effect.
+    /// The local files and `dynamic` are incompatible; the previous local configuration stays in effect.
     fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         self.effective(dynamic)
     }
 
-    /// This node's site. It is read once, at the start.
+    /// Returns this node's site. The engine reads it once, at startup.
     fn site(&self) -> Option<String> {
         None
     }
@@ -138,22 +138,22 @@ pub trait SettingsSource: Send + Sync + fmt::Debug {
         Vec::new()
     }
 
-    /// The initial dynamic configuration when the store has none: the cached one, else `bootstrap.dcs`.
+    /// Returns the initial dynamic configuration for a store that has none: the cached one, or else `bootstrap.dcs`.
     fn initial_dynamic(&self) -> Map<String, Value>;
 
     /// Whether a dynamic configuration was ever cached here, which means that this node belongs to a cluster.
     fn has_dynamic_cache(&self) -> bool;
 
-    /// Whether this node has been a member. The engine asks before it fills a data directory.
+    /// Returns whether this node has been a member. The engine checks this before it fills a data directory.
     async fn membership(&self) -> Membership {
         Membership::Unrecorded
     }
 
-    /// Keeps `dynamic` in the cache file beside the data directory (blocking; called on a blocking thread).
+    /// Writes `dynamic` to the cache file beside the data directory (blocking; called on a blocking thread).
     ///
     /// # Errors
     ///
-    /// The file could not be written; tried again next cycle.
+    /// The file could not be written. The engine retries in the next cycle.
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError>;
 
     /// Whether the methods above can block. If not, the engine calls them in a task, and needs no thread.

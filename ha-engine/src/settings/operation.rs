@@ -14,13 +14,13 @@ use super::{CommandLine, Repository};
 pub struct OperationSettings {
     /// The directory of PostgreSQL's programs, by major version.
     pub bin_dirs: BTreeMap<u32, PathBuf>,
-    /// Switches the archive to the version in the data directory. It runs on the primary while PostgreSQL is stopped.
+    /// The command that switches the archive to the data directory's version. It runs on the primary while PostgreSQL is stopped.
     pub upgrade_hook: Option<CommandLine>,
-    /// Restores a backup into `{datadir}`.
+    /// The command that restores a backup into `{datadir}`.
     pub restore_method: Option<CommandLine>,
-    /// Takes a backup of the running primary.
+    /// The command that takes a backup of the running primary.
     pub backup_command: Option<CommandLine>,
-    /// Has this node create the cluster from a backup, if neither the node nor the store has one.
+    /// The recovery with which this node creates the cluster from a backup, if neither the node nor the store has a cluster.
     pub recovery: Option<RecoverySettings>,
     /// The repository in which the agent takes, verifies, restores and expires backups. Each command above overrides its part.
     pub repository: Option<Repository>,
@@ -40,13 +40,13 @@ impl OperationSettings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoverySettings {
-    /// Restores the backup into `{datadir}`, and writes a `restore_command` to its `postgresql.auto.conf`.
+    /// The command that restores the backup into `{datadir}`, and writes a `restore_command` to its `postgresql.auto.conf`.
     pub method: CommandLine,
-    /// In UTC, as in `2026-12-18 14:04:05+00`. Without one, the recovery continues to the end of the archive.
+    /// The recovery target in UTC, as in `2026-12-18 14:04:05+00`. Without one, the recovery continues to the end of the archive.
     pub target_time: Option<String>,
     /// The timeline to follow, instead of the archive's latest one.
     pub timeline: Option<Timeline>,
-    /// Must succeed before anything is restored.
+    /// A command that must succeed before anything is restored.
     pub precondition: Option<CommandLine>,
     /// The dynamic configuration, if the backup has none.
     pub defaults: Map<String, Value>,
@@ -59,7 +59,7 @@ pub struct RecoverySettings {
 }
 
 impl RecoverySettings {
-    /// A recovery to the end of the archive.
+    /// Creates the settings for a recovery to the end of the archive.
     pub fn new(method: CommandLine) -> Self {
         Self {
             method,
@@ -73,14 +73,14 @@ impl RecoverySettings {
         }
     }
 
-    /// A recovery to the end of the archive in `source`.
+    /// Creates the settings for a recovery to the end of the archive in `source`.
     pub fn from_repository(source: Repository) -> Self {
         let method = source.restore_method();
         Self { source: Some(source), ..Self::new(method) }
     }
 }
 
-/// The arguments of `command`, with each placeholder replaced once. A value is never searched for further placeholders.
+/// Returns the arguments of `command`, with each placeholder replaced once. A value is never searched for further placeholders.
 pub(crate) fn fill(command: &CommandLine, values: &[(&str, &str)]) -> Vec<String> {
     let filled = |argument: &String| {
         let mut pieces = argument.split('{');
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_stays_one_argument_and_is_not_expanded() {
+    fn placeholder_value_is_neither_split_nor_expanded() {
         let command = CommandLine::split("tool --to={type}:{target} {datadir} ${HOME} {").unwrap();
         let arguments = fill(&command, &[("target", "a b {datadir}"), ("type", "name"), ("datadir", "/d")]);
         assert_eq!(arguments, ["--to=name:a b {datadir}", "/d", "${HOME}", "{"]);

@@ -27,17 +27,17 @@ pub struct BinaryNames(pub BTreeMap<String, String>);
 pub enum ReplicaMethod {
     /// `pg_basebackup`, with options as configured (list or mapping).
     BaseBackup(Value),
-    /// A command of the operator.
+    /// A custom command that the operator provides.
     Custom {
         /// The method's name.
         name: String,
         /// Program and arguments.
         command: CommandLine,
-        /// Whether our four parameters are left out.
+        /// Whether `--scope`, `--role`, `--datadir` and `--connstring` are omitted.
         no_params: bool,
-        /// Whether it works without a node to clone from.
+        /// Whether the method works without a node to clone from.
         no_leader: bool,
-        /// Whether the data directory is not emptied before.
+        /// Whether the data directory is left in place instead of being emptied first.
         keep_data: bool,
         /// Parameters as configured, in order, without `command`.
         parameters: Vec<(String, Value)>,
@@ -49,21 +49,21 @@ pub enum ReplicaMethod {
 pub struct PostgresSettings {
     /// Where the server listens.
     pub listen: ServerAddress,
-    /// Raw `listen_addresses`, as PostgreSQL gets it.
+    /// The raw `listen_addresses`, as passed to PostgreSQL.
     pub listen_addresses: String,
-    /// How others reach the server, `host:port`; computed from `listen` if absent.
+    /// The `host:port` at which others reach the server; computed from `listen` if absent.
     pub connect_address: Option<String>,
-    /// How others reach the pooler in front of it, `host:port`.
+    /// The `host:port` of the connection pooler in front of the server.
     pub proxy_address: Option<String>,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// Where configuration files live; the data directory by default.
+    /// The directory of the configuration files; the data directory by default.
     pub config_dir: PathBuf,
-    /// `postgresql`: the stem of `postgresql.conf` and `postgresql.base.conf`.
+    /// The stem of `postgresql.conf` and `postgresql.base.conf`; `postgresql` by default.
     pub config_base_name: String,
-    /// Where the programs are; empty means through `PATH`.
+    /// The directory of the PostgreSQL programs. If empty, they are looked up in `PATH`.
     pub bin_dir: PathBuf,
-    /// Names of programs.
+    /// Custom names of the PostgreSQL programs.
     pub bin_name: BinaryNames,
     /// The database of the agent's own connections and of published URLs.
     pub database: String,
@@ -75,16 +75,16 @@ pub struct PostgresSettings {
     pub use_unix_socket: bool,
     /// Whether local replication connections use a socket.
     pub use_unix_socket_repl: bool,
-    /// The users.
+    /// The agent's database users.
     pub authentication: Authentication,
-    /// Server parameters, merged (defaults, dynamic, local) and with `cluster_name`, `listen_addresses` and `port`; text
-    /// form of each value. Not yet validated against a server version.
+    /// The server parameters as text, merged from the defaults, the dynamic and the local configuration. They include `cluster_name`,
+    /// `listen_addresses` and `port`, and are not yet validated against a server version.
     pub parameters: BTreeMap<String, String>,
     /// Lines of `pg_hba.conf`, if configured.
     pub pg_hba: Option<Vec<String>>,
     /// Lines of `pg_ident.conf`, if configured.
     pub pg_ident: Option<Vec<String>>,
-    /// Included instead of `postgresql.base.conf`.
+    /// The file to include instead of `postgresql.base.conf`.
     pub custom_conf: Option<String>,
     /// Extra recovery settings of replicas.
     pub recovery_conf: BTreeMap<String, String>,
@@ -98,7 +98,7 @@ pub struct PostgresSettings {
     pub use_slots: bool,
     /// Timeout for a start.
     pub pg_ctl_timeout: Duration,
-    /// How replicas are made, in order; never empty.
+    /// The methods for creating a replica, in the order in which they are tried; never empty.
     pub create_replica_methods: Vec<ReplicaMethod>,
     /// The other lists and mappings under `postgresql`, by key: replica methods, `rewind`, `pg_hosts`, and settings by role such as
     /// `parameters_primary`.
@@ -112,14 +112,14 @@ pub struct PostgresSettings {
 }
 
 impl PostgresSettings {
-    /// Settings for a server in `data_dir` that listens at `listen`, with the users of `authentication`. Everything else has its default.
+    /// Creates default settings for a server in `data_dir` that listens at `listen`, with the users of `authentication`.
     pub fn new(scope: &str, data_dir: impl Into<PathBuf>, listen: ServerAddress, authentication: Authentication) -> Self {
         let data_dir = data_dir.into();
         let listen_addresses = listen.hosts.join(",");
         let cluster_wide = CLUSTER_WIDE.iter().filter_map(|parameter| Some((parameter.name, parameter.default?.to_owned())));
-        let of_the_node =
+        let node_specific =
             [("cluster_name", scope.to_owned()), ("listen_addresses", listen_addresses.clone()), ("port", listen.port.to_string())];
-        let parameters = cluster_wide.chain(of_the_node).map(|(name, value)| (name.to_owned(), value)).collect();
+        let parameters = cluster_wide.chain(node_specific).map(|(name, value)| (name.to_owned(), value)).collect();
         Self {
             listen,
             listen_addresses,
@@ -154,7 +154,7 @@ impl PostgresSettings {
         }
     }
 
-    /// The configured lines of `pg_hosts.conf`.
+    /// Returns the configured lines of `pg_hosts.conf`.
     pub(crate) fn pg_hosts(&self) -> Vec<String> {
         self.replica_method_sections.get("pg_hosts").and_then(Value::as_array).into_iter().flatten().map(values::text).collect()
     }

@@ -11,8 +11,8 @@ pub enum Unbalanced {
     Escape,
 }
 
-/// Splits `text` into words. Single quotes keep everything, double quotes let a backslash escape `"` and `\`, outside
-/// quotes a backslash takes the next character as it is. `#` is an ordinary character.
+/// Splits `text` into words. Text in single quotes is literal. In double quotes, a backslash escapes `"` and `\`. Outside quotes, a
+/// backslash escapes any character. `#` is an ordinary character.
 ///
 /// # Errors
 ///
@@ -57,7 +57,7 @@ pub fn split(text: &str) -> Result<Vec<String>, Unbalanced> {
     Ok(words)
 }
 
-/// Takes the quotes off a text that is one quoted word; any other text stays as it is.
+/// Removes the quotes if `text` is one quoted word. Any other text is returned unchanged.
 pub fn unquote(text: &str) -> String {
     match split(text) {
         Ok(words) if words.len() == 1 => words.into_iter().next().unwrap_or_default(),
@@ -65,7 +65,7 @@ pub fn unquote(text: &str) -> String {
     }
 }
 
-/// `word` as one argument of a shell command.
+/// Quotes `word` as one argument of a shell command.
 #[doc(hidden)]
 pub fn quote(word: &str) -> String {
     let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:=".contains(letter));
@@ -79,7 +79,7 @@ mod tests {
     use super::{Unbalanced, split, unquote};
 
     #[test]
-    fn words_are_split_as_a_shell_splits_them() {
+    fn words_are_split_by_shell_rules() {
         let cases: &[(&str, &[&str])] = &[
             ("", &[]),
             ("  a  b\t c\n", &["a", "b", "c"]),
@@ -96,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_closed_is_an_error() {
+    fn unterminated_quote_or_escape_is_rejected() {
         assert_eq!(split("a 'b"), Err(Unbalanced::Quote));
         assert_eq!(split("a \"b"), Err(Unbalanced::Quote));
         assert_eq!(split("a \\"), Err(Unbalanced::Escape));
     }
 
     #[test]
-    fn only_one_fully_quoted_word_loses_its_quotes() {
+    fn unquote_strips_quotes_only_from_single_word() {
         assert_eq!(unquote("\"bar baz\""), "bar baz");
         assert_eq!(unquote("\"a multi\" \"quoted string\""), "\"a multi\" \"quoted string\"");
         assert_eq!(unquote("unbalanced \"quoted string"), "unbalanced \"quoted string");
@@ -119,7 +119,7 @@ mod tests {
         }
 
         #[test]
-        fn a_single_quoted_word_survives(word in "[^']{1,20}") {
+        fn single_quoted_word_is_preserved(word in "[^']{1,20}") {
             prop_assert_eq!(split(&format!("'{word}'")), Ok(vec![word]));
         }
     }

@@ -1,10 +1,10 @@
-//! The words and numbers of configuration values: how PostgreSQL and operators write them, and when two of them are the
-//! same. The rules are those of PostgreSQL's own parser (`guc.c`), with its roundings.
+//! Parses, formats and compares configuration values as PostgreSQL and operators write them. The rules are those of PostgreSQL's own
+//! parser (`guc.c`), including its rounding.
 
 use dcs_core::codec::python;
 use serde_json::Value;
 
-/// Reads a boolean word; nothing if `text` is not one. Case does not matter.
+/// Parses a boolean keyword, ignoring case. Returns `None` if `text` is not one.
 ///
 /// ```
 /// use ha_engine::postgres::value::bool_word;
@@ -21,8 +21,8 @@ pub fn bool_word(text: &str) -> Option<bool> {
     }
 }
 
-/// Reads an integer, with a unit only if there is a base unit to convert it to (`kB`, `8kB`, `min`, …). Half is rounded to
-/// even; what does not fit is cut to the nearest number that does.
+/// Parses an integer. A unit is accepted only if there is a base unit to convert to (`kB`, `8kB`, `min`, …). Fractions are rounded half
+/// to even, and values out of range saturate.
 ///
 /// ```
 /// use ha_engine::postgres::value::parse_int;
@@ -51,11 +51,11 @@ pub fn parse_int(text: &str, base_unit: Option<&str>) -> Option<i64> {
         (Number::Real(number), unit) => to_base_unit(number, unit, base_unit?)?,
     };
     let rounded = real.round_ties_even();
-    // A float's conversion saturates, and NaN cannot come out of digits.
+    // The cast from a float saturates, and digits never parse as NaN.
     rounded.is_finite().then_some(rounded as i64)
 }
 
-/// Reads a decimal floating point number, with the same rule for units.
+/// Parses a decimal floating-point number, with the unit rules of `parse_int`.
 pub fn parse_real(text: &str, base_unit: Option<&str>) -> Option<f64> {
     let (number, rest) = real_prefix(text.trim())?;
     match rest.trim() {
@@ -64,8 +64,8 @@ pub fn parse_real(text: &str, base_unit: Option<&str>) -> Option<f64> {
     }
 }
 
-/// Prints a setting as people write it: with the largest unit that divides it exactly. What is not a number, zero, and
-/// values of other types are printed as they are.
+/// Formats a setting in human-readable form, with the largest unit that divides it exactly. Non-numeric text, zero and values of other
+/// types are returned unchanged.
 ///
 /// ```
 /// use ha_engine::postgres::value::human;
@@ -82,8 +82,8 @@ pub fn human(setting: &str, vartype: &str, unit: Option<&str>) -> String {
     converted.unwrap_or_else(|| setting.to_owned())
 }
 
-/// Whether the running value (`pg_settings.setting`, in base units) and a configured value mean the same. What cannot be
-/// read is equal to nothing.
+/// Whether the running value (`pg_settings.setting`, in base units) and a configured value are equivalent. A value that cannot be parsed
+/// is never equal to another.
 pub fn settings_equal(vartype: &str, unit: Option<&str>, setting: &str, configured: &str) -> bool {
     match vartype {
         "bool" => same(bool_word(setting), bool_word(configured)),
@@ -94,7 +94,7 @@ pub fn settings_equal(vartype: &str, unit: Option<&str>, setting: &str, configur
     }
 }
 
-/// Whether two configured values of one parameter mean the same.
+/// Whether two configured values of one parameter are equivalent.
 pub fn configured_equal(vartype: &str, unit: Option<&str>, left: &str, right: &str) -> bool {
     left == right
         || match vartype {
@@ -106,7 +106,7 @@ pub fn configured_equal(vartype: &str, unit: Option<&str>, left: &str, right: &s
         }
 }
 
-/// The text form of a parameter that goes to PostgreSQL: booleans are `on` and `off`; nothing for null.
+/// Returns the text of a parameter value for PostgreSQL. Booleans become `on` and `off`, and null becomes `None`.
 pub fn guc_text(value: &Value) -> Option<String> {
     match value {
         Value::Null => None,
@@ -121,8 +121,7 @@ pub fn guc_text(value: &Value) -> Option<String> {
 #[error("`{0}` is not a port")]
 pub struct NotAPort(pub String);
 
-/// Splits `host:port` at the last colon. Brackets around IPv6 addresses are taken off; several hosts stay one
-/// comma-separated text.
+/// Splits `host:port` at the last colon. Brackets around IPv6 addresses are removed, and several hosts remain one comma-separated string.
 ///
 /// ```
 /// use ha_engine::postgres::value::split_host_port;
@@ -135,7 +134,7 @@ pub struct NotAPort(pub String);
 ///
 /// The part after the colon is not a port.
 pub fn split_host_port(text: &str, default_port: u16) -> Result<(String, u16), NotAPort> {
-    // A bracket at the end closes an address: the colons before it separate no port.
+    // A trailing bracket closes an IPv6 address, so the colons before it are not port separators.
     let (hosts, port) = match text.rsplit_once(':') {
         Some((hosts, port)) if !port.trim_end().ends_with(']') => (hosts, port.trim().parse().map_err(|_| NotAPort(port.to_owned()))?),
         _ => (text, default_port),
@@ -156,7 +155,7 @@ fn same<T: PartialEq>(left: Option<T>, right: Option<T>) -> bool {
     left.is_some() && left == right
 }
 
-/// The integer that `text` begins with, like C's `strtol` with base 0, and the rest.
+/// Parses the integer at the start of `text`, like C's `strtol` with base 0. Returns it with the remaining text.
 fn integer_prefix(text: &str) -> Option<(i64, &str)> {
     let (negative, digits) = match text.as_bytes().first()? {
         b'-' => (true, &text[1..]),
@@ -178,22 +177,22 @@ fn integer_prefix(text: &str) -> Option<(i64, &str)> {
     Some((if negative { -magnitude } else { magnitude }, &digits[end..]))
 }
 
-/// The decimal floating point number that `text` begins with, and the rest.
+/// Parses the decimal floating-point number at the start of `text`. Returns it with the remaining text.
 fn real_prefix(text: &str) -> Option<(f64, &str)> {
     let bytes = text.as_bytes();
     let digits = |from: usize| bytes[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let sign = usize::from(matches!(bytes.first(), Some(b'-' | b'+')));
     let whole = digits(sign);
     let mut end = sign + whole;
-    let mut any = whole > 0;
+    let mut has_digits = whole > 0;
     if bytes.get(end) == Some(&b'.') {
         let fraction = digits(end + 1);
         if fraction > 0 {
-            any = true;
+            has_digits = true;
             end += 1 + fraction;
         }
     }
-    if !any {
+    if !has_digits {
         return None;
     }
     if matches!(bytes.get(end), Some(b'e' | b'E')) {
@@ -211,7 +210,7 @@ const MEMORY: [(&str, f64); 5] = [("TB", 1_099_511_627_776.0), ("GB", 1_073_741_
 const TIME: [(&str, f64); 6] =
     [("d", 86_400_000_000.0), ("h", 3_600_000_000.0), ("min", 60_000_000.0), ("s", 1_000_000.0), ("ms", 1000.0), ("us", 1.0)];
 
-/// The family of a base unit (`kB`, `8kB`, `ms`) and the base unit's size in the family's smallest unit.
+/// Returns the unit table (memory or time) of a base unit such as `8kB` or `ms`, and the base unit's size in the table's smallest unit.
 fn family(base_unit: &str) -> Option<(&'static [(&'static str, f64)], f64)> {
     let (multiplier, name) = integer_prefix(base_unit.trim()).unwrap_or((1, base_unit.trim()));
     let units: &[(&str, f64)] = match name {
@@ -227,7 +226,7 @@ fn to_base_unit(number: f64, unit: &str, base_unit: &str) -> Option<f64> {
     let (units, base) = family(base_unit)?;
     let position = units.iter().position(|(name, _)| *name == unit)?;
     let converted = number * (units[position].1 / base);
-    // PostgreSQL rounds to a multiple of the next smaller unit first, so that `30.1GB` is what it looks like.
+    // Like PostgreSQL, first round a fractional value such as `30.1GB` to a multiple of the next smaller unit.
     Some(match units.get(position + 1) {
         Some((_, smaller)) => {
             let step = smaller / base;
@@ -243,7 +242,7 @@ fn human_int(number: i64, base_unit: &str) -> Option<String> {
     let name = base_unit.trim_start_matches(|c: char| c.is_ascii_digit());
     units.iter().find_map(|(unit, size)| {
         let size = *size as i128;
-        // The base unit itself divides everything: nothing smaller is ever printed.
+        // The base unit always matches, so no smaller unit is ever printed.
         (total % size == 0 || *unit == name).then(|| format!("{}{unit}", total / size))
     })
 }
@@ -253,7 +252,7 @@ fn human_real(number: f64, base_unit: &str) -> Option<String> {
     let mut last = None;
     for (unit, size) in units {
         let value = number * (base / size);
-        last = Some(format!("{}{unit}", shortest(value)));
+        last = Some(format!("{}{unit}", format_g(value)));
         if value > 0.0 && (value.round_ties_even() / value - 1.0).abs() <= 1e-8 {
             break;
         }
@@ -261,8 +260,8 @@ fn human_real(number: f64, base_unit: &str) -> Option<String> {
     last
 }
 
-/// `%g` of C: six significant digits, no trailing zeros.
-fn shortest(value: f64) -> String {
+/// Formats `value` like C's `%g`: six significant digits, no trailing zeros.
+fn format_g(value: f64) -> String {
     if value == 0.0 || !value.is_finite() {
         return format!("{value}");
     }

@@ -19,23 +19,23 @@ pub fn is_set(value: &Value) -> bool {
     }
 }
 
-/// Reads a boolean word: `on`, `true`, `yes`, `1` and `off`, `false`, `no`, `0`, in any case.
+/// Parses a boolean keyword: `on`, `true`, `yes`, `1` or `off`, `false`, `no`, `0`, ignoring case.
 pub fn bool_word(value: &Value) -> Option<bool> {
     value::bool_word(&text(value))
 }
 
-/// Reads a switch: a boolean word has its usual meaning, and any other value that is set counts as true.
+/// Parses a switch: a boolean keyword has its usual meaning, and any other value that is set counts as true.
 pub fn switch(value: &Value) -> bool {
     bool_word(value).unwrap_or_else(|| is_set(value))
 }
 
-/// Reads an integer as PostgreSQL does: decimal, `0x` hexadecimal or `0` octal, a fraction is rounded half to even. A
-/// unit is taken only if `base_unit` says what it is converted to (`kB`, `8kB`, `MB`, `ms`, `s`, …).
+/// Parses an integer as PostgreSQL does: decimal, `0x` hexadecimal or `0` octal, with a fraction rounded half to even. A unit is
+/// accepted only if there is a `base_unit` to convert to (`kB`, `8kB`, `MB`, `ms`, `s`, …).
 pub fn int(value: &Value, base_unit: Option<&str>) -> Option<i64> {
     value::parse_int(&text(value), base_unit)
 }
 
-/// Reads a real number, with the unit rules of [`int`] and without the final rounding.
+/// Parses a real number, with the unit rules of [`int`] and without the final rounding.
 pub fn real(value: &Value, base_unit: Option<&str>) -> Option<f64> {
     value::parse_real(&text(value), base_unit)
 }
@@ -47,7 +47,7 @@ mod tests {
     use super::{bool_word, int, real, switch};
 
     #[test]
-    fn integers_are_read_like_postgresql_does() {
+    fn integers_follow_postgresql_parsing_rules() {
         for (value, unit, expected) in [
             (json!(1), None, Some(1)),
             (json!("51"), None, Some(51)),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terabyte_is_not_nothing_in_large_blocks() {
+    fn terabyte_converts_to_large_base_unit() {
         assert_eq!(int(&json!("1TB"), Some("16384kB")), Some(65536));
     }
 
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_are_words() {
+    fn booleans_parse_from_keywords_and_json_values() {
         for value in [json!("On"), json!(true), json!("YES"), json!(1)] {
             assert_eq!(bool_word(&value), Some(true), "{value}");
         }
@@ -112,7 +112,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_text_makes_a_reader_panic(input in ".{0,40}", unit in "[0-9]{0,5}[A-Za-z]{0,3}") {
+        fn arbitrary_text_never_panics_parsers(input in ".{0,40}", unit in "[0-9]{0,5}[A-Za-z]{0,3}") {
             let value = json!(input);
             let _ = (int(&value, None), int(&value, Some(&unit)), real(&value, Some(&unit)), bool_word(&value));
         }

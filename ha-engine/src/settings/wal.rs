@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::health::Reader;
 use super::values;
 
-/// PostgreSQL's default `max_wal_size`.
+/// The default `archive_keep_size`, equal to PostgreSQL's default `max_wal_size`.
 const DEFAULT_KEEP: u64 = 1 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(crate) struct WalPolicy {
 }
 
 impl WalPolicy {
-    /// Reads the policy. An invalid value has its default and a warning.
+    /// Parses the policy. An invalid value is replaced by its default and produces a warning.
     pub(crate) fn read(document: &Map<String, Value>) -> (Self, Vec<String>) {
         let mut reader = Reader::new(document);
         let keep = reader.get("archive_keep_size", "a size such as 2GB, or 0", |value| u64::try_from(values::int(value, Some("MB"))?).ok());
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wal_settings_have_defaults_and_invalid_values_are_reported() {
+    fn wal_settings_fall_back_to_defaults_with_warnings() {
         for (section, expected, warnings) in [
             (json!(null), (1 << 30, None, false), 0),
             (json!({"archive_keep_size": "2GB", "last_backup_lsn": "0/10", "reinit_on_missing_wal": "on"}), (2 << 30, Some(16), true), 0),
@@ -47,9 +47,9 @@ mod tests {
             (json!({"archive_keep_size": i64::MAX}), (u64::MAX, None, false), 0),
             (json!({"archive_keep_size": -1, "last_backup_lsn": 7, "reinit_on_missing_wal": "maybe"}), (1 << 30, None, false), 3),
         ] {
-            let (read, told) = WalPolicy::read(json!({"quorate": section}).as_object().unwrap());
+            let (read, reported) = WalPolicy::read(json!({"quorate": section}).as_object().unwrap());
             let found = (read.archive_keep_size, read.last_backup_lsn.map(|lsn| lsn.0), read.reinit_on_missing_wal);
-            assert_eq!((found, told.len()), (expected, warnings), "{section}: {told:?}");
+            assert_eq!((found, reported.len()), (expected, warnings), "{section}: {reported:?}");
         }
     }
 }

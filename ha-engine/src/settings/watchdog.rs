@@ -9,17 +9,17 @@ use super::values;
 /// Whether a watchdog device is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WatchdogMode {
-    /// Never.
+    /// Never use a watchdog.
     Off,
-    /// If a working device exists.
+    /// Use a watchdog if a working device exists.
     #[default]
     Automatic,
-    /// This node cannot lead without one.
+    /// This node cannot become the leader without a watchdog.
     Required,
 }
 
 impl WatchdogMode {
-    /// Parses a mode or one of its aliases, including the boolean that YAML makes of `off`. Returns `None` if it is invalid.
+    /// Parses a mode or one of its aliases, including `false`, which YAML produces for `off`. Returns `None` if it is invalid.
     pub fn parse(value: &Value) -> Option<Self> {
         if *value == Value::Bool(false) {
             return Some(Self::Off);
@@ -39,7 +39,7 @@ pub enum WatchdogDriver {
     /// Linux's watchdog interface.
     #[default]
     Linux,
-    /// Everything is written to the device's path, so that a test can read it from a named pipe.
+    /// Writes every command to the device path, so that a test can read it from a named pipe.
     Testing,
     /// An unknown driver name.
     Unknown,
@@ -50,11 +50,11 @@ pub enum WatchdogDriver {
 pub struct WatchdogSettings {
     /// Whether a watchdog is used.
     pub mode: WatchdogMode,
-    /// The device.
+    /// The path of the device.
     pub device: PathBuf,
     /// The interface to the device.
     pub driver: WatchdogDriver,
-    /// Seconds by which the device is to fire before the leader lock can expire; -1: half of the `ttl`.
+    /// How many seconds before the leader lock can expire the device must fire; -1 means half of `ttl`.
     pub safety_margin: i64,
 }
 
@@ -62,7 +62,7 @@ impl WatchdogSettings {
     /// The device that is used if none is configured.
     pub const DEFAULT_DEVICE: &str = "/dev/watchdog";
 
-    /// No watchdog at all.
+    /// Returns settings that disable the watchdog.
     pub fn off() -> Self {
         Self { mode: WatchdogMode::Off, ..Self::default() }
     }
@@ -72,7 +72,7 @@ impl WatchdogSettings {
         self.driver == other.driver && self.device == other.device
     }
 
-    /// Whether the device is the one that is used if none is configured.
+    /// Whether `device` is the default device.
     pub fn is_default_device(&self) -> bool {
         self.device == Path::new(Self::DEFAULT_DEVICE)
     }
@@ -91,7 +91,7 @@ mod tests {
     use super::WatchdogMode::{self, Automatic, Off, Required};
 
     #[test]
-    fn every_word_of_a_mode_is_understood_and_no_other() {
+    fn mode_accepts_only_known_names_and_aliases() {
         for (value, mode) in [
             (json!("required"), Some(Required)),
             (json!("Require"), Some(Required)),

@@ -28,10 +28,10 @@ impl Pipe {
         WatchdogSettings { mode: WatchdogMode::Required, device: self.path.clone(), driver: WatchdogDriver::Testing, safety_margin: 5 }
     }
 
-    fn said(&mut self) -> String {
-        let mut said = [0; 256];
-        let count = self.reader.read(&mut said).unwrap_or(0);
-        String::from_utf8_lossy(&said[..count]).into_owned()
+    fn read_output(&mut self) -> String {
+        let mut buffer = [0; 256];
+        let count = self.reader.read(&mut buffer).unwrap_or(0);
+        String::from_utf8_lossy(&buffer[..count]).into_owned()
     }
 }
 
@@ -40,34 +40,35 @@ fn watchdog() -> MachineWatchdog {
 }
 
 #[tokio::test]
-async fn the_testing_driver_writes_to_a_named_pipe_what_it_would_ask_of_a_device() {
+async fn testing_driver_writes_commands_to_named_pipe() {
     let (mut pipe, watchdog) = (Pipe::new(), watchdog());
     assert!(watchdog.is_usable(&pipe.settings()).await);
-    let info = watchdog.open(&pipe.settings()).await.expect("it opens");
+    let info = watchdog.open(&pipe.settings()).await.expect("the device opens");
     assert_eq!((info.identity.as_str(), info.can_set_timeout, info.can_be_disabled), ("Watchdog test harness", true, true));
     assert_eq!(watchdog.timeout().await, Ok(60));
-    watchdog.set_timeout(25).await.expect("set");
+    watchdog.set_timeout(25).await.expect("the timeout is set");
     assert_eq!(watchdog.timeout().await, Ok(25));
     assert_eq!(watchdog.keepalive(BootClock.now() + Duration::from_secs(60)).await, Ok(true));
-    assert_eq!(watchdog.keepalive(Moment::ZERO).await, Ok(false), "what was proven is too old");
-    watchdog.close().await.expect("closed");
-    assert_eq!(pipe.said(), "Ctimeout=25\n1V");
-    assert!(watchdog.keepalive(BootClock.now() + Duration::from_secs(60)).await.is_err(), "it is closed");
+    assert_eq!(watchdog.keepalive(Moment::ZERO).await, Ok(false), "no keepalive is sent after its deadline");
+    watchdog.close().await.expect("the device closes");
+    assert_eq!(pipe.read_output(), "Ctimeout=25\n1V");
+    assert!(watchdog.keepalive(BootClock.now() + Duration::from_secs(60)).await.is_err(), "the device is closed");
 }
 
+/// An agent that dies does not write the magic close byte.
 #[tokio::test]
-async fn an_agent_that_dies_leaves_the_device_without_the_byte_that_stops_it() {
+async fn dropped_watchdog_leaves_device_armed() {
     let (mut pipe, watchdog) = (Pipe::new(), watchdog());
-    watchdog.open(&pipe.settings()).await.expect("it opens");
-    watchdog.set_timeout(25).await.expect("set");
+    watchdog.open(&pipe.settings()).await.expect("the device opens");
+    watchdog.set_timeout(25).await.expect("the timeout is set");
     drop(watchdog);
-    assert_eq!(pipe.said(), "Ctimeout=25\n");
+    assert_eq!(pipe.read_output(), "Ctimeout=25\n");
 }
 
 #[tokio::test]
-async fn timeouts_that_no_device_can_have_are_refused() {
+async fn out_of_range_timeouts_are_rejected() {
     let (pipe, watchdog) = (Pipe::new(), watchdog());
-    watchdog.open(&pipe.settings()).await.expect("it opens");
+    watchdog.open(&pipe.settings()).await.expect("the device opens");
     for seconds in [i64::MIN, -1, 0, 65_535, i64::MAX] {
         let refused = WatchdogError(format!("Invalid timeout {seconds}. Supported values are between 1 and 65535"));
         assert_eq!(watchdog.set_timeout(seconds).await, Err(refused));
@@ -78,17 +79,17 @@ async fn timeouts_that_no_device_can_have_are_refused() {
 }
 
 #[tokio::test]
-async fn what_is_no_watchdog_device_is_not_taken_for_one() {
+async fn missing_path_and_regular_file_fail_to_open() {
     let directory = tempfile::tempdir().expect("a directory");
     let settings = |name: &str| WatchdogSettings { device: directory.path().join(name), ..WatchdogSettings::default() };
     let absent = watchdog();
     assert!(!absent.is_usable(&settings("absent")).await);
-    let error = absent.open(&settings("absent")).await.expect_err("there is none");
+    let error = absent.open(&settings("absent")).await.expect_err("the device does not exist");
     assert!(error.0.starts_with("Can't open watchdog device: "), "{error}");
 
-    std::fs::write(directory.path().join("file"), "").expect("written");
+    std::fs::write(directory.path().join("file"), "").expect("the file is written");
     let plain = watchdog();
-    let error = plain.open(&settings("file")).await.expect_err("it knows no watchdog requests");
+    let error = plain.open(&settings("file")).await.expect_err("a regular file supports no watchdog ioctl");
     assert!(error.0.starts_with("Could not get information about watchdog device: "), "{error}");
-    assert_eq!(plain.timeout().await, Err(WatchdogError("Watchdog device is closed".to_owned())), "it is not left open");
+    assert_eq!(plain.timeout().await, Err(WatchdogError("Watchdog device is closed".to_owned())), "the file is not left open");
 }

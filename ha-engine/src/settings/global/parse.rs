@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 use super::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode};
 use crate::settings::{BackupPolicy, DrainPolicy, HealthPolicy, WalPolicy, values};
 
-/// In seconds: the lowest `ttl` that Patroni accepts. Only `quorate.low_ttl` allows less.
-const USUAL_LOWEST_TTL: u16 = 20;
+/// The lowest `ttl` that Patroni accepts, in seconds. Only `quorate.low_ttl` allows less.
+const STANDARD_MIN_TTL: u16 = 20;
 
 /// The document cannot be used; the former configuration stays in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,13 +17,13 @@ const USUAL_LOWEST_TTL: u16 = 20;
 pub struct UnusableDocument {
     /// The offending key.
     pub key: String,
-    /// Its value.
+    /// The value that was found.
     pub found: String,
-    /// What it should be.
+    /// A description of the expected value.
     pub wanted: &'static str,
 }
 
-/// The three timings in seconds, after the rule was applied.
+/// The three timings in seconds, adjusted to satisfy `loop_wait + 2 * retry_timeout <= ttl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Timings {
     ttl: i64,
@@ -34,14 +34,14 @@ struct Timings {
 impl GlobalConfig {
     /// Whether `ttl` is one that only `quorate.low_ttl` allows.
     pub(crate) fn has_low_ttl(&self) -> bool {
-        self.ttl < Duration::from_secs(USUAL_LOWEST_TTL.into())
+        self.ttl < Duration::from_secs(STANDARD_MIN_TTL.into())
     }
 
     /// Parses the dynamic configuration. Invalid values get their defaults, and the warnings describe each adjustment.
     ///
     /// # Errors
     ///
-    /// `ttl`, `loop_wait` or `retry_timeout` is not a number. [`GlobalConfig::with_modes_of`] is then what remains.
+    /// `ttl`, `loop_wait` or `retry_timeout` is not a number. The caller can then fall back to [`GlobalConfig::with_modes_of`].
     pub fn from_document(document: &Map<String, Value>) -> Result<(Self, Vec<String>), UnusableDocument> {
         let mut warnings = Vec::new();
         let timings = timings(document, &mut warnings)?;
@@ -79,8 +79,8 @@ impl GlobalConfig {
         Ok((config, warnings))
     }
 
-    /// What is in effect after [`GlobalConfig::from_document`] refused `document`: timings as before, everything else as
-    /// the document says.
+    /// Returns the configuration to use after [`GlobalConfig::from_document`] rejected `document`: the previous timings, and all other
+    /// settings from `document`.
     #[must_use]
     pub fn with_modes_of(&self, document: &Map<String, Value>) -> Self {
         let mut config = self.clone();
@@ -89,7 +89,7 @@ impl GlobalConfig {
         config
     }
 
-    /// `document` with the timings that are really used. Kept in the cache file; the store keeps what was written.
+    /// Returns `document` with the effective timings, for the cache file. The store keeps the original values.
     ///
     /// # Errors
     ///
@@ -108,13 +108,13 @@ impl GlobalConfig {
     fn read_modes(&mut self, document: &Map<String, Value>) {
         let int = |key: &str, default: i64| document.get(key).and_then(|value| values::int(value, None)).unwrap_or(default);
         let aliased = |key: &str, alias: &str, default: i64| seconds(int(if document.contains_key(key) { key } else { alias }, default));
-        let word = |key: &str| document.get(key).and_then(values::bool_word).unwrap_or(false);
+        let flag = |key: &str| document.get(key).and_then(values::bool_word).unwrap_or(false);
 
         self.standby_cluster = standby_cluster(document);
         self.maximum_lag_on_failover = int("maximum_lag_on_failover", super::DEFAULT_MAXIMUM_LAG);
         self.maximum_lag_on_syncnode = int("maximum_lag_on_syncnode", -1);
         self.max_timelines_history = usize::try_from(int("max_timelines_history", 0)).unwrap_or(0);
-        self.check_timeline = word("check_timeline");
+        self.check_timeline = flag("check_timeline");
         self.primary_start_timeout = aliased("primary_start_timeout", "master_start_timeout", 300);
         self.primary_stop_timeout = aliased("primary_stop_timeout", "master_stop_timeout", 0);
         self.synchronous_mode = match document.get("synchronous_mode") {
@@ -123,12 +123,12 @@ impl GlobalConfig {
             Some(value) if values::bool_word(value) == Some(true) => SyncMode::On,
             _ => SyncMode::Off,
         };
-        self.synchronous_mode_strict = word("synchronous_mode_strict");
-        let least = i64::from(self.synchronous_mode_strict);
-        let count = int("synchronous_node_count", 1).max(least).max(0);
+        self.synchronous_mode_strict = flag("synchronous_mode_strict");
+        let minimum = i64::from(self.synchronous_mode_strict);
+        let count = int("synchronous_node_count", 1).max(minimum).max(0);
         self.synchronous_node_count = u32::try_from(count).unwrap_or(u32::MAX);
-        self.failsafe_mode = word("failsafe_mode");
-        self.pause = word("pause");
+        self.failsafe_mode = flag("failsafe_mode");
+        self.pause = flag("pause");
         let kept = document.get("member_slots_ttl").and_then(|value| values::int(value, Some("s")));
         self.member_slots_ttl = seconds(kept.unwrap_or(1800));
         self.slots = ["permanent_replication_slots", "permanent_slots", "slots"]
@@ -145,7 +145,7 @@ impl GlobalConfig {
     }
 }
 
-/// The remote cluster, if at least one of `host`, `port` and `restore_command` is set.
+/// Returns the remote cluster, if at least one of `host`, `port` and `restore_command` is set.
 fn standby_cluster(document: &Map<String, Value>) -> Option<StandbyCluster> {
     let section = document.get("standby_cluster")?.as_object()?;
     let get = |key: &str| section.get(key).filter(|value| values::is_set(value)).map(values::text);
@@ -165,7 +165,7 @@ fn standby_cluster(document: &Map<String, Value>) -> Option<StandbyCluster> {
     })
 }
 
-/// The mode of the lease guard, or the text that is not one. YAML turns `on` and `off` into booleans.
+/// Parses the lease guard's mode. The error is the invalid text. YAML turns `on` and `off` into booleans.
 fn lease_guard(document: &Map<String, Value>) -> Result<LeaseGuardMode, String> {
     match document.get("quorate").and_then(|section| section.get("lease_guard")) {
         None | Some(Value::Null) => Ok(LeaseGuardMode::Automatic),
@@ -174,7 +174,7 @@ fn lease_guard(document: &Map<String, Value>) -> Result<LeaseGuardMode, String> 
 }
 
 impl LeaseGuardMode {
-    /// Reads `automatic`, `off` or `on`, also as the booleans that YAML makes of the latter.
+    /// Parses `automatic`, `off` or `on`, including the booleans that YAML produces for the last two.
     pub fn parse(value: &Value) -> Option<Self> {
         match values::bool_word(value) {
             Some(true) => Some(Self::On),
@@ -188,17 +188,17 @@ impl LeaseGuardMode {
 /// Applies `loop_wait + 2 * retry_timeout <= ttl` and the minimums.
 fn timings(document: &Map<String, Value>, warnings: &mut Vec<String>) -> Result<Timings, UnusableDocument> {
     let low = document.get("quorate").and_then(|section| section.get("low_ttl")).and_then(values::bool_word).unwrap_or(false);
-    let (least_ttl, least_retry) = if low { (5, 1) } else { (USUAL_LOWEST_TTL.into(), 3) };
-    let mut at_least = |key: &'static str, default: i64, least: i64| {
+    let (min_ttl, min_retry) = if low { (5, 1) } else { (STANDARD_MIN_TTL.into(), 3) };
+    let mut at_least = |key: &'static str, default: i64, minimum: i64| {
         let value = whole_seconds(document, key, default)?;
-        if value < least {
-            warnings.push(format!("{key}={value} can't be smaller than {least}, adjusting..."));
+        if value < minimum {
+            warnings.push(format!("{key}={value} can't be smaller than {minimum}, adjusting..."));
         }
-        Ok(value.max(least))
+        Ok(value.max(minimum))
     };
     let loop_wait = at_least("loop_wait", 10, 1)?;
-    let retry_timeout = at_least("retry_timeout", 10, least_retry)?;
-    let ttl = at_least("ttl", 30, least_ttl)?;
+    let retry_timeout = at_least("retry_timeout", 10, min_retry)?;
+    let ttl = at_least("ttl", 30, min_ttl)?;
 
     if 1 + 2 * retry_timeout > ttl {
         let shorter = (ttl - 1) / 2;
@@ -219,7 +219,7 @@ fn timings(document: &Map<String, Value>, warnings: &mut Vec<String>) -> Result<
     Ok(Timings { ttl, loop_wait, retry_timeout })
 }
 
-/// A number of seconds without a unit. Fractions are truncated, and the value is capped at ten years.
+/// Parses a number of seconds without a unit. Fractions are truncated, and the value is capped at ten years.
 fn whole_seconds(document: &Map<String, Value>, key: &'static str, default: i64) -> Result<i64, UnusableDocument> {
     const TEN_YEARS: i64 = 315_360_000;
     let seconds = match document.get(key) {
@@ -235,7 +235,7 @@ fn whole_seconds(document: &Map<String, Value>, key: &'static str, default: i64)
     })
 }
 
-/// A negative number of seconds is none.
+/// Converts seconds to a duration. A negative number becomes zero.
 fn seconds(number: i64) -> Duration {
     Duration::from_secs(u64::try_from(number).unwrap_or(0))
 }

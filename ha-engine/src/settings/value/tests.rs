@@ -4,7 +4,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn boolean_words_are_those_of_postgresql_in_any_case() {
+fn boolean_keywords_are_parsed_case_insensitively() {
     for word in ["on", "TRUE", "Yes", "1"] {
         assert_eq!(bool_word(word), Some(true), "{word}");
     }
@@ -17,7 +17,7 @@ fn boolean_words_are_those_of_postgresql_in_any_case() {
 }
 
 #[test]
-fn integers_are_read_like_strtol_reads_them() {
+fn integers_follow_strtol_and_unit_rules() {
     let cases = [
         ("1", None, Some(1)),
         (" +7 ", None, Some(7)),
@@ -38,7 +38,7 @@ fn integers_are_read_like_strtol_reads_them() {
         ("08", None, None),
         ("5MB", None, None),
         ("1 2", Some("kB"), None),
-        // units
+        // Values with units.
         (" 0x400 MB ", Some("16384kB"), Some(64)),
         ("-070min", Some("s"), Some(-56 * 60)),
         ("1MB", Some("kB"), Some(1024)),
@@ -56,7 +56,7 @@ fn integers_are_read_like_strtol_reads_them() {
         ("1Kb", Some("kB"), None),
         ("1s", Some("kB"), None),
         ("2d", Some("min"), Some(2880)),
-        // A base unit larger than one step: this follows PostgreSQL, not Patroni.
+        // A base unit with a large multiplier: the result follows PostgreSQL, not Patroni.
         ("1TB", Some("16384kB"), Some(65536)),
         ("1TB", Some("2MB"), Some(524_288)),
     ];
@@ -66,7 +66,7 @@ fn integers_are_read_like_strtol_reads_them() {
 }
 
 #[test]
-fn reals_keep_their_fraction_but_not_below_the_next_smaller_unit() {
+fn reals_are_rounded_to_next_smaller_unit() {
     let cases = [
         (" +0.0005 ", None, Some(0.0005)),
         ("0.0005ms", Some("ms"), Some(0.0)),
@@ -84,7 +84,7 @@ fn reals_keep_their_fraction_but_not_below_the_next_smaller_unit() {
 }
 
 #[test]
-fn the_human_form_has_the_largest_unit_that_divides() {
+fn human_format_uses_largest_exact_unit() {
     let cases = [
         ("131072", "integer", Some("kB"), "128MB"),
         ("16384", "integer", Some("8kB"), "128MB"),
@@ -110,7 +110,7 @@ fn the_human_form_has_the_largest_unit_that_divides() {
 }
 
 #[test]
-fn running_and_configured_values_are_compared_by_meaning() {
+fn running_and_configured_values_compare_after_parsing() {
     let equal = [
         ("integer", Some("8kB"), "16384", "128MB"),
         ("integer", Some("kB"), "131072", "128MB"),
@@ -142,7 +142,7 @@ fn running_and_configured_values_are_compared_by_meaning() {
 }
 
 #[test]
-fn parameters_have_the_words_of_postgresql() {
+fn guc_text_uses_postgresql_spelling() {
     assert_eq!(guc_text(&json!(true)).as_deref(), Some("on"));
     assert_eq!(guc_text(&json!(false)).as_deref(), Some("off"));
     assert_eq!(guc_text(&json!(null)), None);
@@ -158,7 +158,7 @@ fn addresses_are_split_at_the_last_colon() {
     assert_eq!(split_host_port("[fe80::2]", 5432), ok("fe80::2", 5432));
     assert_eq!(split_host_port("host", 5432), ok("host", 5432));
     assert_eq!(split_host_port("host:x", 5432), Err(NotAPort("x".to_owned())));
-    // An IPv6 address without brackets is misread, as ever.
+    // Known limitation: the last group of an IPv6 address without brackets is parsed as the port.
     assert_eq!(split_host_port("fe80::1:2", 5432), ok("fe80::1", 2));
 }
 
@@ -186,7 +186,7 @@ proptest! {
     }
 
     #[test]
-    fn the_human_form_means_the_same_number(number in 1i64..1_000_000_000, unit in prop::sample::select(
+    fn human_format_round_trips(number in 1i64..1_000_000_000, unit in prop::sample::select(
         vec!["B", "kB", "8kB", "MB", "16MB", "ms", "s", "min"])) {
         let text = human(&number.to_string(), "integer", Some(unit));
         prop_assert_eq!(parse_int(&text, Some(unit)), Some(number), "{}", text);

@@ -24,7 +24,7 @@ fn timings(config: &GlobalConfig) -> (u64, u64, u64) {
 }
 
 #[test]
-fn an_empty_document_means_the_defaults() {
+fn empty_document_yields_defaults() {
     let (config, warnings) = read(json!({}));
     assert_eq!(timings(&config), (30, 10, 10));
     assert_eq!(config.maximum_lag_on_failover, 1_048_576);
@@ -41,7 +41,7 @@ fn an_empty_document_means_the_defaults() {
 
 /// Must hold: C1-9
 #[test]
-fn timings_below_their_minimum_are_raised_and_the_document_keeps_its_numbers() {
+fn low_timings_are_raised_without_changing_document() {
     let (config, warnings) = read(json!({"ttl": 10, "loop_wait": 0, "retry_timeout": 1}));
     assert_eq!(timings(&config), (20, 1, 3));
     assert_eq!(config.document["ttl"], 10);
@@ -57,7 +57,7 @@ fn timings_below_their_minimum_are_raised_and_the_document_keeps_its_numbers() {
 
 /// Must hold: C1-10, C4
 #[test]
-fn retry_timeout_yields_only_when_loop_wait_cannot() {
+fn loop_wait_is_reduced_before_retry_timeout() {
     let (config, warnings) = read(json!({"ttl": 20, "loop_wait": 10, "retry_timeout": 10}));
     assert_eq!(timings(&config), (20, 1, 9));
     assert_eq!(
@@ -76,7 +76,7 @@ fn retry_timeout_yields_only_when_loop_wait_cannot() {
 }
 
 #[test]
-fn low_ttl_lowers_the_minimums_and_keeps_the_arithmetic() {
+fn low_ttl_lowers_minimums_and_keeps_timing_rule() {
     let low = json!({"low_ttl": true});
     assert_eq!(timings(&config(json!({"ttl": 6, "loop_wait": 1, "retry_timeout": 2, "quorate": low}))), (6, 1, 2));
     assert_eq!(timings(&config(json!({"ttl": 1, "loop_wait": 0, "retry_timeout": 0, "quorate": low}))), (5, 1, 1));
@@ -85,7 +85,7 @@ fn low_ttl_lowers_the_minimums_and_keeps_the_arithmetic() {
 }
 
 #[test]
-fn a_ttl_that_is_no_number_is_refused_and_the_modes_are_still_read() {
+fn non_numeric_ttl_is_rejected_but_modes_still_apply() {
     let former = config(json!({"ttl": 40}));
     let broken = document(json!({"ttl": "abc", "pause": true}));
     let error = GlobalConfig::from_document(&broken).expect_err("not a number");
@@ -95,14 +95,14 @@ fn a_ttl_that_is_no_number_is_refused_and_the_modes_are_still_read() {
 }
 
 #[test]
-fn numbers_may_be_texts() {
+fn timings_accept_numeric_strings_without_unit() {
     assert_eq!(timings(&config(json!({"ttl": "40", "loop_wait": 5.7}))), (40, 5, 10));
     assert!(GlobalConfig::from_document(&document(json!({"ttl": null}))).is_err());
     assert!(GlobalConfig::from_document(&document(json!({"ttl": "30s"}))).is_err());
 }
 
 #[test]
-fn the_cache_keeps_the_numbers_that_are_used() {
+fn adjusted_document_has_effective_timings() {
     let stored = document(json!({"ttl": 10, "loop_wait": 5, "x": 1}));
     let adjusted = GlobalConfig::adjusted_document(&stored).expect("a usable document");
     assert_eq!(Value::from(adjusted), json!({"ttl": 20, "loop_wait": 1, "x": 1, "retry_timeout": 9}));
@@ -110,7 +110,7 @@ fn the_cache_keeps_the_numbers_that_are_used() {
 
 /// Must hold: C12-1
 #[test]
-fn the_old_name_of_a_timeout_counts_only_without_the_new_one() {
+fn legacy_timeout_key_applies_only_without_new_key() {
     assert_eq!(config(json!({"master_start_timeout": 0})).primary_start_timeout, Duration::ZERO);
     let both = config(json!({"master_start_timeout": 0, "primary_start_timeout": 300}));
     assert_eq!(both.primary_start_timeout, Duration::from_secs(300));
@@ -119,14 +119,14 @@ fn the_old_name_of_a_timeout_counts_only_without_the_new_one() {
 
 /// Must hold: C12-2
 #[test]
-fn a_lag_with_a_unit_is_the_default() {
+fn maximum_lag_with_unit_falls_back_to_default() {
     assert_eq!(config(json!({"maximum_lag_on_failover": "2MB"})).maximum_lag_on_failover, 1_048_576);
     assert_eq!(config(json!({"maximum_lag_on_failover": "2097152"})).maximum_lag_on_failover, 2_097_152);
 }
 
 /// Must hold: C12-3
 #[test]
-fn the_life_of_member_slots_may_have_a_unit() {
+fn member_slots_ttl_accepts_units() {
     for value in [json!("5min"), json!(300), json!("300s")] {
         assert_eq!(config(json!({"member_slots_ttl": value})).member_slots_ttl, Duration::from_secs(300));
     }
@@ -136,14 +136,14 @@ fn the_life_of_member_slots_may_have_a_unit() {
 
 /// Must hold: C12-4
 #[test]
-fn quorum_commit_is_a_word_in_any_case() {
+fn synchronous_mode_parses_quorum_case_insensitively() {
     assert_eq!(config(json!({"synchronous_mode": "Quorum"})).synchronous_mode, SyncMode::Quorum);
     assert_eq!(config(json!({"synchronous_mode": "on"})).synchronous_mode, SyncMode::On);
     assert_eq!(config(json!({"synchronous_mode": "maybe"})).synchronous_mode, SyncMode::Off);
 }
 
 #[test]
-fn a_standby_cluster_is_never_synchronous() {
+fn standby_cluster_is_never_synchronous() {
     let config = config(json!({"synchronous_mode": true, "standby_cluster": {"host": "a,b"}}));
     assert_eq!(config.synchronous_mode, SyncMode::Off);
     assert_eq!(config.standby_cluster.expect("a standby cluster").host.as_deref(), Some("a,b"));
@@ -151,7 +151,7 @@ fn a_standby_cluster_is_never_synchronous() {
 
 /// Must hold: C12-5
 #[test]
-fn a_standby_cluster_needs_a_host_a_port_or_an_archive() {
+fn standby_cluster_requires_host_port_or_restore_command() {
     for section in [json!({}), json!({"primary_slot_name": "x"}), json!({"host": ""}), json!(null), json!("host")] {
         assert_eq!(config(json!({"standby_cluster": section})).standby_cluster, None);
     }
@@ -162,7 +162,7 @@ fn a_standby_cluster_needs_a_host_a_port_or_an_archive() {
 }
 
 #[test]
-fn strict_mode_wants_at_least_one_standby() {
+fn strict_mode_requires_at_least_one_standby() {
     let count = |value| config(value).synchronous_node_count;
     assert_eq!(count(json!({"synchronous_mode_strict": true, "synchronous_node_count": 0})), 1);
     assert_eq!(count(json!({"synchronous_node_count": 2})), 2);
@@ -170,7 +170,7 @@ fn strict_mode_wants_at_least_one_standby() {
 }
 
 #[test]
-fn old_names_of_slots_come_first_unless_they_are_empty() {
+fn legacy_slot_keys_take_precedence_unless_empty() {
     let slots = |value| config(value).slots.keys().cloned().collect::<Vec<_>>();
     assert_eq!(slots(json!({"slots": {"a": null}, "permanent_slots": {"b": null}})), ["b"]);
     assert_eq!(slots(json!({"slots": {"a": null}, "permanent_replication_slots": {}})), ["a"]);
@@ -184,7 +184,7 @@ fn unknown_keys_stay_in_the_document() {
 }
 
 #[test]
-fn the_lease_guard_is_a_word_or_what_yaml_makes_of_it() {
+fn lease_guard_accepts_keywords_and_yaml_booleans() {
     let guard = |value| config(json!({"quorate": {"lease_guard": value}})).lease_guard;
     assert_eq!(guard(json!("on")), LeaseGuardMode::On);
     assert_eq!(guard(json!(false)), LeaseGuardMode::Off);
@@ -193,7 +193,7 @@ fn the_lease_guard_is_a_word_or_what_yaml_makes_of_it() {
     assert_eq!((config.lease_guard, warnings.len()), (LeaseGuardMode::Automatic, 1));
 }
 
-fn anything() -> impl Strategy<Value = Value> {
+fn any_value() -> impl Strategy<Value = Value> {
     prop_oneof![
         Just(Value::Null),
         any::<bool>().prop_map(Value::from),
@@ -208,8 +208,8 @@ fn anything() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn whatever_is_accepted_obeys_the_rule(
-        ttl in anything(), loop_wait in anything(), retry_timeout in anything(), low in any::<bool>(), other in anything(),
+    fn accepted_timings_always_satisfy_timing_rule(
+        ttl in any_value(), loop_wait in any_value(), retry_timeout in any_value(), low in any::<bool>(), other in any_value(),
     ) {
         let mut document = document(json!({
             "ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout, "quorate": {"low_ttl": low},
@@ -220,10 +220,10 @@ proptest! {
         if let Ok((config, _)) = GlobalConfig::from_document(&document) {
             prop_assert!(config.loop_wait + 2 * config.retry_timeout <= config.ttl);
             prop_assert!(config.loop_wait >= Duration::from_secs(1) && config.retry_timeout >= Duration::from_secs(1));
-            let least = if low { 5 } else { 20 };
-            prop_assert!(config.ttl.as_secs() >= least);
-            let again = GlobalConfig::adjusted_document(&document).expect("was accepted");
-            let (again, warnings) = GlobalConfig::from_document(&again).expect("was accepted");
+            let min_ttl = if low { 5 } else { 20 };
+            prop_assert!(config.ttl.as_secs() >= min_ttl);
+            let again = GlobalConfig::adjusted_document(&document).expect("the document was accepted before");
+            let (again, warnings) = GlobalConfig::from_document(&again).expect("the adjusted document is valid");
             prop_assert_eq!(timings(&again), timings(&config));
             prop_assert!(warnings.is_empty());
         }
