@@ -75,7 +75,7 @@ impl EffectiveSettings {
     }
 }
 
-/// Whether PostgreSQL keeps the member name `name` unchanged as an `application_name`. Otherwise the member cannot be a synchronous standby.
+/// Whether PostgreSQL keeps the member name unchanged as an `application_name`. Otherwise the member cannot be a synchronous standby.
 pub fn fits_application_name(name: &str) -> bool {
     name.len() <= 63 && name.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }

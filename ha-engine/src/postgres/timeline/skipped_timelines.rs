@@ -141,8 +141,8 @@ impl LocalPostgres {
 
     /// Archives this primary's placeholders in the background, after its own history file, so that none is ever the newest in the archive.
     ///
-    /// They must not stay in the archiver's queue. The archive may hold the other node's file of that name and reject ours, and the archiver
-    /// would then retry forever instead of archiving WAL.
+    /// Placeholders must not stay in the archiver's queue. The archive may hold the other node's file of the same name and reject the
+    /// placeholder. The archiver would then retry forever instead of archiving WAL.
     pub(crate) fn archive_placeholders(&self) {
         let work = archive_when_due(self.data_dir(), Arc::downgrade(&self.heartbeat), self.target());
         self.cached().archiving.replace(tokio::spawn(work).abort_handle()).inspect(tokio::task::AbortHandle::abort);
