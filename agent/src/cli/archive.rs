@@ -51,7 +51,7 @@ impl Transfer {
     }
 }
 
-/// The run has its own files and locks, so that it does not disturb a running agent.
+/// Runs pgBackRest with the repository of `config`. Uses a temporary configuration and lock path, so a running agent is not disturbed.
 fn try_configuration(config: &Path, arguments: &[OsString]) -> Result<ExitCode> {
     let local = LocalConfig::load(Some(config), Environment::empty())?;
     let mut repository = local.operations()?.repository.context("the configuration has no `quorate.backup`")?;
@@ -75,7 +75,7 @@ pub(super) struct DiscardOptions {
     #[arg(value_name = "CONFIG", value_hint = ValueHint::AnyPath, default_value = "/etc/quorate/patroni.yml")]
     config: PathBuf,
     /// For how long to discard new WAL that cannot be archived, at most 24h. It ends earlier when archiving succeeds.
-    #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = span)]
+    #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     span: Duration,
     /// Stop discarding now.
     #[arg(long, conflicts_with_all = ["span", "force"])]
@@ -85,7 +85,7 @@ pub(super) struct DiscardOptions {
     force: bool,
 }
 
-fn span(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let seconds = values::int(&text.into(), Some("s")).and_then(|seconds| u64::try_from(seconds).ok());
     let span = seconds.map(Duration::from_secs).filter(|span| *span <= discard_wal::LONGEST);
     span.ok_or_else(|| "write a duration of at most 24h, such as 30min".to_owned())
@@ -95,43 +95,44 @@ fn span(text: &str) -> Result<Duration, String> {
 pub(super) async fn discard(options: &DiscardOptions, environment: Environment) -> Result<()> {
     let local = LocalConfig::load(Some(&options.config), environment)?;
     let data_dir = data_dir(&local)?;
-    let as_owner = || format!("cannot access the WAL in {}\n\nhint: run this on the node, as the directory's owner", data_dir.display());
-    ensure!(data_dir.join("pg_wal").try_exists().with_context(as_owner)?, "{} has no WAL directory", data_dir.display());
+    let access_error =
+        || format!("cannot access the WAL in {}\n\nhint: run this on the node, as the directory's owner", data_dir.display());
+    ensure!(data_dir.join("pg_wal").try_exists().with_context(access_error)?, "{} has no WAL directory", data_dir.display());
     let mut console = Console::standard();
     if options.stop {
-        discard_wal::forbid(data_dir).with_context(as_owner)?;
-        return say(&mut console, "This node discards no more WAL.");
+        discard_wal::forbid(data_dir).with_context(access_error)?;
+        return print_line(&mut console, "This node discards no more WAL.");
     }
 
-    let segments = discard_wal::waiting(data_dir).with_context(as_owner)?;
-    let has_own_command = local.value("postgresql.parameters.archive_command").is_some() || local.operations()?.repository.is_none();
-    let continues = !has_own_command && !options.span.is_zero();
+    let segments = discard_wal::waiting(data_dir).with_context(access_error)?;
+    let has_custom_command = local.value("postgresql.parameters.archive_command").is_some() || local.operations()?.repository.is_none();
+    let continues = !has_custom_command && !options.span.is_zero();
     // A standby may take over while the repository is still down.
     let may_take_over = continues && data_dir.join("standby.signal").exists();
     let count = segments.len();
     let state = match (segments.first(), segments.last()) {
         (Some(first), Some(last)) => format!("{count} WAL segments wait for the archive on this node, from {first} to {last}."),
         _ if may_take_over => "No WAL waits for the archive on this standby, but it may after a promotion.".to_owned(),
-        _ => return say(&mut console, "No WAL waits for the archive on this node, so nothing was discarded."),
+        _ => return print_line(&mut console, "No WAL waits for the archive on this node, so nothing was discarded."),
     };
-    say(&mut console, &format!("{state}\nWithout that WAL, no existing backup can be restored to a later time."))?;
+    print_line(&mut console, &format!("{state}\nWithout that WAL, no existing backup can be restored to a later time."))?;
     if !options.force && !console.confirm("Discard it?").await.is_ok_and(|is_confirmed| is_confirmed) {
         bail!("nothing was discarded");
     }
     if count > 0 {
-        discard_wal::drop_segments(data_dir, &segments).with_context(as_owner)?;
-        say(&mut console, &format!("Discarded {count} segments. PostgreSQL removes their files at its next checkpoints."))?;
+        discard_wal::drop_segments(data_dir, &segments).with_context(access_error)?;
+        print_line(&mut console, &format!("Discarded {count} segments. PostgreSQL removes their files at its next checkpoints."))?;
     }
     if continues {
-        discard_wal::allow(data_dir, options.span).with_context(as_owner)?;
+        discard_wal::allow(data_dir, options.span).with_context(access_error)?;
         let end = utc(jiff::Timestamp::now() + options.span);
-        say(&mut console, &format!("Until {end}, or until archiving succeeds, this node discards new WAL that it cannot archive."))?;
-    } else if has_own_command {
-        say(&mut console, "This node has its own archive_command, so new WAL waits again. Repeat this command if necessary.")?;
+        print_line(&mut console, &format!("Until {end}, or until archiving succeeds, this node discards new WAL that it cannot archive."))?;
+    } else if has_custom_command {
+        print_line(&mut console, "This node has its own archive_command, so new WAL waits again. Repeat this command if necessary.")?;
     }
-    say(&mut console, "Take a backup as soon as the repository works. Until then, `quoratectl check` reports the gap.")
+    print_line(&mut console, "Take a backup as soon as the repository works. Until then, `quoratectl check` reports the gap.")
 }
 
-fn say(console: &mut Console, text: &str) -> Result<()> {
+fn print_line(console: &mut Console, text: &str) -> Result<()> {
     console.line(text).ok().context("cannot write to the standard output")
 }

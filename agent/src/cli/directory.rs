@@ -1,4 +1,4 @@
-//! A directory of private files. Changes are collected first, and then made all together or not at all.
+//! A directory of private files. Changes are collected first, and then committed all together or not at all.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -12,14 +12,14 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
-/// The largest file that is read, in bytes.
-const MAX_FILE: u64 = 4 << 20;
+/// The maximum size of a file that is read, in bytes.
+const MAX_FILE_SIZE: u64 = 4 << 20;
 
 pub(in crate::cli) struct Directory {
     root: PathBuf,
-    /// Keeps a concurrent run from losing a member of the record.
+    /// The lock on the directory. Without it, concurrent runs could overwrite each other's changes to `cluster.json`.
     _lock: Option<File>,
-    /// The owner of new files, if it is not that of their directory.
+    /// The owner of new files, if different from the owner of their directory.
     owner: Option<User>,
     /// The new content of each file, or `None` to remove it.
     changes: BTreeMap<PathBuf, Option<String>>,
@@ -29,7 +29,7 @@ pub(in crate::cli) struct Directory {
     moved: Vec<(PathBuf, PathBuf)>,
 }
 
-/// What a failed commit must undo.
+/// The changes that a failed commit must undo.
 #[derive(Default)]
 struct Undo {
     directories: Vec<PathBuf>,
@@ -48,7 +48,7 @@ impl Directory {
         Ok(Self { _lock: lock, ..Self::unlocked(root) })
     }
 
-    /// For a caller that has a lock of its own.
+    /// Opens a directory without locking it, for a caller that holds its own lock.
     pub(in crate::cli) fn unlocked(root: PathBuf) -> Self {
         Self { root, _lock: None, owner: None, changes: BTreeMap::new(), new: Vec::new(), first: None, moved: Vec::new() }
     }
@@ -68,10 +68,10 @@ impl Directory {
     /// Whether `name` exists after the collected changes.
     pub(in crate::cli) fn has(&self, name: &str) -> bool {
         let path = self.root.join(name);
-        self.changes.get(&path).map_or_else(|| self.stays(&path), Option::is_some)
+        self.changes.get(&path).map_or_else(|| self.exists_after_moves(&path), Option::is_some)
     }
 
-    /// The content of `name` after the collected changes.
+    /// Returns the content of `name` after the collected changes.
     pub(in crate::cli) fn read(&self, name: &str) -> Result<String> {
         self.read_if_present(name)?.with_context(|| format!("cannot read {}: it does not exist", self.path_of(name)))
     }
@@ -80,7 +80,7 @@ impl Directory {
         let path = self.root.join(name);
         match self.changes.get(&path) {
             Some(content) => Ok(content.clone()),
-            None => self.stays(&path).then(|| read(&self.path_of(name))).transpose(),
+            None => self.exists_after_moves(&path).then(|| read(&self.path_of(name))).transpose(),
         }
     }
 
@@ -90,7 +90,7 @@ impl Directory {
         self.changes.insert(self.root.join(name), Some(content));
     }
 
-    /// Creates or replaces a file. Returns false if it has that content already.
+    /// Creates or replaces a file. Returns `false` if it already has that content.
     pub(in crate::cli) fn write(&mut self, name: &str, content: String) -> bool {
         if self.read(name).is_ok_and(|present| present == content) {
             return false;
@@ -99,8 +99,8 @@ impl Directory {
         true
     }
 
-    /// Like [`Directory::write`], for a record from which the next run can finish the changes after a crash. It belongs to the
-    /// owner of the directory.
+    /// Like [`Directory::write`], but this file is written before all others, so the next run can use it to finish the changes after a
+    /// crash. The file belongs to the owner of the directory.
     pub(in crate::cli) fn write_first(&mut self, name: &str, content: String) {
         self.write(name, content);
         self.first = Some(self.root.join(name));
@@ -112,19 +112,19 @@ impl Directory {
         }
     }
 
-    /// Moves `name` out of the way before anything is written.
+    /// Renames `name` to an unused name before any file is written.
     pub(in crate::cli) fn set_aside(&mut self, name: &str) {
         let path = self.root.join(name);
         self.moved.push((path.clone(), aside(&path)));
     }
 
-    /// Makes the collected changes. Returns whether there were any.
+    /// Applies the collected changes. Returns whether there were any.
     pub(in crate::cli) fn commit(&mut self) -> Result<bool> {
-        if let Some(path) = self.new.iter().find(|path| self.stays(path)) {
+        if let Some(path) = self.new.iter().find(|path| self.exists_after_moves(path)) {
             bail!("{} already exists, and nothing was changed\n\nhint: move it away, or choose another --out", path.display());
         }
         let mut undo = Undo::default();
-        if let Err(error) = self.change(&mut undo) {
+        if let Err(error) = self.apply_changes(&mut undo) {
             self.undo(undo);
             return Err(error);
         }
@@ -133,14 +133,14 @@ impl Directory {
         Ok(has_changed)
     }
 
-    /// Whether `path` exists now, and is not set aside. An error other than its absence shows when it is read.
-    fn stays(&self, path: &Path) -> bool {
+    /// Whether `path` exists and is not being set aside. Other errors than "not found" count as existing, and surface when it is read.
+    fn exists_after_moves(&self, path: &Path) -> bool {
         let is_absent = |error: io::Error| [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory].contains(&error.kind());
         !path.symlink_metadata().is_err_and(is_absent) && !self.moved.iter().any(|(from, _)| path.starts_with(from))
     }
 
     /// Stages every file before it replaces the first one, so that a full disk changes nothing.
-    fn change(&self, undo: &mut Undo) -> Result<()> {
+    fn apply_changes(&self, undo: &mut Undo) -> Result<()> {
         for (from, to) in &self.moved {
             fs::rename(from, to).with_context(|| format!("cannot move {}", from.display()))?;
         }
@@ -148,7 +148,7 @@ impl Directory {
         changes.sort_by_key(|(path, _)| self.first.as_ref() != Some(path));
         let mut staged = Vec::new();
         for (path, content) in changes {
-            // The user may have made the file a link.
+            // The user may have replaced the file with a symbolic link.
             let path = path.canonicalize().ok().filter(|_| content.is_some()).unwrap_or_else(|| path.clone());
             let mut stage = |content: &[u8]| self.stage(&path, content, &mut undo.directories).with_context(|| cannot_write(&path));
             let former = fs::read(&path).ok().map(|content| stage(&content)).transpose()?;
@@ -182,19 +182,20 @@ impl Directory {
         }
     }
 
-    /// A temporary file beside `path`, with the owner and mode of any file there. Adds the directories that it makes to `created`.
+    /// Writes `content` to a temporary file next to `path`, with the owner and mode of any existing file. Adds the directories that it
+    /// creates to `created`.
     fn stage(&self, path: &Path, content: &[u8], created: &mut Vec<PathBuf>) -> io::Result<NamedTempFile> {
         let parent = path.parent().unwrap_or(&self.root);
         let missing = Vec::from_iter(parent.ancestors().take_while(|directory| !directory.exists()));
         for directory in missing.into_iter().rev() {
-            // Another user may run a member where it is, and has to pass through the root.
+            // A member may run in its directory as another user, who must be able to traverse the root directory.
             let is_within = directory != self.root && directory.starts_with(&self.root);
             DirBuilder::new().mode(if is_within { 0o700 } else { 0o755 }).create(directory)?;
             created.push(directory.to_owned());
             if is_within {
-                give_to_owner_of(directory, &self.root)?;
+                copy_owner(directory, &self.root)?;
             } else if self.owner.is_some() {
-                // The owner must reach the files, whatever the umask of `sudo` is.
+                // The owner must be able to reach the files, regardless of the umask under `sudo`.
                 fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
             }
         }
@@ -202,18 +203,18 @@ impl Directory {
         file.write_all(content)?;
         match (path.metadata(), self.owner.as_ref().filter(|_| self.first.as_deref() != Some(path))) {
             (Ok(former), _) => {
-                give_to_owner_of(file.path(), path)?;
+                copy_owner(file.path(), path)?;
                 file.as_file().set_permissions(former.permissions())?;
             }
             (Err(_), Some(owner)) => lchown(file.path(), Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?,
-            (Err(_), None) => give_to_owner_of(file.path(), parent)?,
+            (Err(_), None) => copy_owner(file.path(), parent)?,
         }
         file.as_file().sync_all()?;
         Ok(file)
     }
 }
 
-/// A free name for what was at `path`.
+/// Returns an unused name to which `path` can be moved.
 pub(in crate::cli) fn aside(path: &Path) -> PathBuf {
     let mut aside = path.with_added_extension("removed");
     let mut number = 1;
@@ -228,8 +229,9 @@ fn cannot_write(path: &Path) -> String {
     format!("cannot write {}", path.display())
 }
 
-/// A member that runs in its directory must be able to read a certificate that root has renewed.
-fn give_to_owner_of(path: &Path, other: &Path) -> io::Result<()> {
+/// As root, gives `path` the owner of `other`. A member that runs in its directory must be able to read a certificate that root has
+/// renewed.
+fn copy_owner(path: &Path, other: &Path) -> io::Result<()> {
     let owner = other.metadata()?;
     if Uid::effective().is_root() { lchown(path, Some(owner.uid()), Some(owner.gid())) } else { Ok(()) }
 }
@@ -237,7 +239,7 @@ fn give_to_owner_of(path: &Path, other: &Path) -> io::Result<()> {
 pub(in crate::cli) fn read(path: &str) -> Result<String> {
     let attempt = || {
         let metadata = fs::metadata(path)?;
-        ensure!(metadata.is_file() && metadata.len() <= MAX_FILE, "it is not a regular file of at most 4 MiB");
+        ensure!(metadata.is_file() && metadata.len() <= MAX_FILE_SIZE, "it is not a regular file of at most 4 MiB");
         Ok(fs::read_to_string(path)?)
     };
     attempt().with_context(|| format!("cannot read {path}"))

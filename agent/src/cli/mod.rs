@@ -26,7 +26,7 @@ use crate::config::{Environment, ValidateOptions, WRAPPER};
 use crate::console::completions::{self, ForTheShell, Section};
 
 /// The program name of Patroni's witness.
-const RAFT_CONTROLLER_OF_PATRONI: &str = "patroni_raft_controller";
+const PATRONI_RAFT_CONTROLLER: &str = "patroni_raft_controller";
 
 /// PostgreSQL high availability: the agent that runs on each database node.
 #[derive(Debug, Parser)]
@@ -158,16 +158,16 @@ const SECTIONS: [Section; 3] = [
     },
 ];
 
-/// The command line of a program with this name.
+/// Returns the command-line definition for a program with this name.
 fn definition(name: &str) -> clap::Command {
     Arguments::command().display_name(name).version(completions::version(name))
 }
 
 /// Parses the command line, including the program name.
-fn parse(typed: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::Error> {
-    let mut arguments: Vec<OsString> = typed.into_iter().collect();
+fn parse(command_line: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::Error> {
+    let mut arguments: Vec<OsString> = command_line.into_iter().collect();
     let name = completions::called(arguments.first(), "quorate");
-    if name == RAFT_CONTROLLER_OF_PATRONI {
+    if name == PATRONI_RAFT_CONTROLLER {
         arguments.insert(1, "raft-controller".into());
     }
     if command_names_a_configuration(&arguments, Path::new(".")) {
@@ -178,14 +178,14 @@ fn parse(typed: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::E
     Ok(arguments)
 }
 
-/// Whether a first argument that names a subcommand is a configuration in `cwd` instead: it is followed by options of the
-/// agent, or stands alone and names a file or a directory of YAML files.
+/// Whether a first argument that matches a subcommand is a configuration in `cwd` instead. That is so if the agent's options follow
+/// it, or if it is the only argument and names a file or a directory of YAML files.
 fn command_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
     let [program, first, options @ ..] = arguments else { return false };
     if !["apply", "demo", "deploy", "init", "router"].iter().any(|command| first == command) {
         return false;
     }
-    // The agent has a `--print` too.
+    // Both `deploy` and the agent accept `--print`, so the options alone are ambiguous.
     if first == "deploy" && !cwd.join(first).exists() {
         return false;
     }
@@ -205,7 +205,7 @@ pub fn ctl_main(registry: Registry) -> ExitCode {
 /// Runs the command line of `quorate` with the stores of `registry`: the agent with its signals, log and lease guard, and
 /// `--validate-config`. Started under the name `quoratectl` or `patronictl`, it runs [`ctl_main`] instead.
 ///
-/// Call it first in `main`, and outside a runtime: the lease guard is this program, started once more.
+/// Call it first in `main`, and outside a runtime, because the lease guard is another instance of this program.
 pub fn main(registry: Registry) -> ExitCode {
     if matches!(completions::called(std::env::args_os().next().as_ref(), "quorate").as_str(), "quoratectl" | "patronictl") {
         return ctl_main(registry);
@@ -257,7 +257,7 @@ pub fn main(registry: Registry) -> ExitCode {
         Some(Command::RaftController { config }) => serve(Service::RaftController, config.as_deref(), environment, registry),
         #[cfg(feature = "raft")]
         Some(Command::RaftRecover { config, force }) => recover(config.as_deref(), environment, force),
-        Some(Command::ForTheShell(wanted)) => tell_the_shell(wanted),
+        Some(Command::ForTheShell(request)) => print_completions_or_manual(request),
     }
 }
 
@@ -266,7 +266,7 @@ fn run_tool(command: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     let attempt = || {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let outcome = runtime.block_on(command);
-        // A thread may still be blocked on the standard input.
+        // A thread may still be blocked on standard input.
         runtime.shutdown_background();
         outcome
     };
@@ -276,10 +276,10 @@ fn run_tool(command: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
 }
 
 /// Writes a completion script or manual pages for the invoked program name.
-fn tell_the_shell(wanted: ForTheShell) -> ExitCode {
+fn print_completions_or_manual(request: ForTheShell) -> ExitCode {
     let name = completions::called(std::env::args_os().next().as_ref(), "quorate");
-    let told = wanted.run(definition(&name), &name, &SECTIONS);
-    match told.and_then(|text| std::io::stdout().write_all(text.as_bytes())) {
+    let output = request.run(definition(&name), &name, &SECTIONS);
+    match output.and_then(|text| std::io::stdout().write_all(text.as_bytes())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("cannot write the completion script or manual pages: {error}");
@@ -297,14 +297,14 @@ fn recover(config: Option<&Path>, environment: Environment, force: bool) -> Exit
     use crate::console::failure::Failure;
     use crate::console::prompt::Console;
 
-    let recovered = || {
+    let attempt = || {
         let local = LocalConfig::load(config, environment).map_err(|error| Failure::error(chain(&error)))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let ended = runtime.block_on(crate::raft::recover::run(&local, force, &mut Console::standard()));
+        let outcome = runtime.block_on(crate::raft::recover::run(&local, force, &mut Console::standard()));
         runtime.shutdown_background();
-        ended
+        outcome
     };
-    let Err(failure) = recovered() else { return ExitCode::SUCCESS };
+    let Err(failure) = attempt() else { return ExitCode::SUCCESS };
     if let Some(report) = failure.report() {
         eprint!("{report}");
     }
@@ -318,16 +318,16 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Arguments {
-        super::parse(line.split(' ').map(OsString::from)).expect("a command line")
+        super::parse(line.split(' ').map(OsString::from)).expect("the command line is valid")
     }
 
     #[test]
-    fn the_definition_is_sound() {
+    fn clap_definition_is_valid() {
         definition("quorate").debug_assert();
     }
 
     #[test]
-    fn a_file_alone_is_the_configuration_of_an_agent() {
+    fn path_without_subcommand_is_agent_configuration() {
         for name in ["quorate", "/usr/bin/patroni"] {
             let arguments = parse(&format!("{name} /etc/quorate.yml"));
             assert!(arguments.command.is_none());
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_named_demo_is_still_a_configuration() {
+    fn configuration_may_be_named_like_subcommand() {
         for line in
             ["quorate demo.yml", "quorate --validate-config demo", "quorate demo --validate-config", "quorate router -i", "quorate init -i"]
         {
@@ -357,25 +357,26 @@ mod tests {
 
     /// Matches Patroni's argument parser.
     #[test]
-    fn an_empty_word_is_no_configuration_and_options_may_be_shortened() {
-        let arguments = super::parse(["patroni", ""].map(OsString::from)).expect("a command line");
+    fn empty_argument_and_abbreviated_options_are_accepted() {
+        let arguments = super::parse(["patroni", ""].map(OsString::from)).expect("the command line is valid");
         assert!(arguments.config.is_none() && arguments.command.is_none());
         assert!(parse("patroni --validate q.yml").validate_config);
         let ignored = parse("patroni --dsn host=db q.yml");
-        assert!(!ignored.generate_config && ignored.config.is_some(), "the agent runs");
-        assert!(super::parse(["patroni", "--generate"].map(OsString::from)).is_err(), "it could be two");
+        assert!(!ignored.generate_config && ignored.config.is_some(), "--dsn alone still runs the agent");
+        assert!(super::parse(["patroni", "--generate"].map(OsString::from)).is_err(), "the abbreviation is ambiguous");
     }
 
     #[test]
-    fn the_version_is_the_one_of_the_program_whose_name_it_has() {
-        let told = |name: &str| super::parse([name, "--version"].map(OsString::from)).expect_err("it ends with that").to_string();
-        assert_eq!(told("/usr/bin/patroni"), format!("patroni {COMPATIBLE_VERSION}\n"));
-        assert!(told("quorate").starts_with("quorate "));
+    fn version_output_depends_on_program_name() {
+        let version_output =
+            |name: &str| super::parse([name, "--version"].map(OsString::from)).expect_err("--version ends parsing").to_string();
+        assert_eq!(version_output("/usr/bin/patroni"), format!("patroni {COMPATIBLE_VERSION}\n"));
+        assert!(version_output("quorate").starts_with("quorate "));
     }
 
     #[cfg(feature = "raft")]
     #[test]
-    fn the_witness_has_a_command_and_the_name_that_patroni_gives_it() {
+    fn witness_runs_by_subcommand_or_patroni_program_name() {
         for line in ["quorate raft-controller w.yml", "/usr/bin/patroni_raft_controller w.yml"] {
             match parse(line).command {
                 Some(Command::RaftController { config }) => assert_eq!(config.as_deref(), Some(Path::new("w.yml")), "{line}"),

@@ -11,14 +11,14 @@ pub(super) const OLDEST_POSTGRESQL: u32 = 13;
 
 pub(super) const SERVER_PROGRAMS: [&str; 5] = ["postgres", "initdb", "pg_basebackup", "pg_controldata", "pg_rewind"];
 
-/// Where packagers install PostgreSQL: `PARENT/PREFIX*/bin`.
+/// The locations of packaged PostgreSQL installations: `PARENT/PREFIX*/bin`.
 const INSTALLATIONS: [(&str, &str); 4] =
     [("/usr/lib/postgresql", ""), ("/usr", "pgsql-"), ("/usr/lib", "postgresql"), ("/usr/local", "pgsql")];
 
-/// The first server on the PATH, else the one of `pg_config`, else the newest packaged one.
+/// Returns the first server installation on `PATH`, else the one that `pg_config` reports, else the newest packaged one.
 pub(super) fn find_postgresql(user: &str) -> Result<(u32, PathBuf)> {
-    let of_pg_config = output_of(Path::new("pg_config"), "--bindir").map(PathBuf::from);
-    let preferred = search_path().into_iter().chain(of_pg_config).find_map(|directory| inspect(&directory).ok());
+    let pg_config_dir = output_of(Path::new("pg_config"), "--bindir").map(PathBuf::from);
+    let preferred = search_path().into_iter().chain(pg_config_dir).find_map(|directory| inspect(&directory).ok());
     let packaged = INSTALLATIONS.into_iter().flat_map(|(parent, prefix)| {
         let entries = fs::read_dir(parent).into_iter().flatten().flatten();
         entries.filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix)).map(|entry| entry.path().join("bin"))
@@ -32,7 +32,7 @@ pub(super) fn find_postgresql(user: &str) -> Result<(u32, PathBuf)> {
     })
 }
 
-/// The major version and the absolute path of a complete, supported server installation.
+/// Returns the major version and absolute path of a server installation. Fails if it is incomplete or unsupported.
 pub(super) fn inspect(directory: &Path) -> Result<(u32, PathBuf)> {
     let directory = directory.canonicalize()?;
     if let Some(missing) = SERVER_PROGRAMS.iter().find(|name| !is_executable(&directory.join(name))) {
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_major_version_is_read_from_releases_and_betas() {
+    fn major_version_is_parsed_from_releases_and_betas() {
         for (version, major) in [
             ("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)", Some(15)),
             ("postgres (PostgreSQL) 19beta1", Some(19)),

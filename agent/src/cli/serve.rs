@@ -55,7 +55,7 @@ pub(super) fn act_as_init() -> Option<ExitCode> {
 
 /// Sets up logging, the runtime and signal handlers, and runs the service.
 pub(super) fn serve(service: Service, config: Option<&Path>, environment: Environment, registry: Registry) -> ExitCode {
-    catch_hangups();
+    install_sighup_handler();
     if let Some(code) = act_as_init() {
         return code;
     }
@@ -93,14 +93,14 @@ pub(super) fn serve(service: Service, config: Option<&Path>, environment: Enviro
     }
 }
 
-/// `--upgrade-check`: fails if an agent could not start with the configuration, and otherwise describes that agent.
+/// Runs `--upgrade-check`: fails if an agent could not start with the configuration, and otherwise prints a description of that agent.
 pub(super) fn check_for_upgrade(config: Option<&Path>, environment: Environment, registry: Registry) -> ExitCode {
     let check = || {
         let local = LocalConfig::load(config, environment)?.with_registry(registry);
         let description = upgrade::description(&local);
         // This opens the log file, and writes nothing to it.
         Log::start(LogLevel::Info)?.0.apply(&local.log()?.0)?;
-        install_cryptography();
+        install_crypto_provider();
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(check_configuration(local))?;
         anyhow::Ok(writeln!(std::io::stdout(), "{description}")?)
     };
@@ -110,7 +110,7 @@ pub(super) fn check_for_upgrade(config: Option<&Path>, environment: Environment,
 }
 
 /// Keeps SIGHUP from killing the process before [`Signals`] listens. After an upgrade the signal is still blocked at this point.
-fn catch_hangups() {
+fn install_sighup_handler() {
     // The handler outlives the runtime. A failure recurs in `Signals::listen`, which reports it.
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {
         let _entered = runtime.enter();
@@ -118,7 +118,7 @@ fn catch_hangups() {
     }
 }
 
-fn install_cryptography() {
+fn install_crypto_provider() {
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
         tracing::debug!("a cryptography provider is already installed");
     }
@@ -169,17 +169,17 @@ impl Signals {
         Ok(Self { stopped, hangup })
     }
 
-    /// Completes when the program is asked to stop.
+    /// Completes at the first stop signal.
     pub(super) fn asked_to_stop(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.asked_so_often(1)
+        self.stop_signals_received(1)
     }
 
     /// Completes after the given number of stop signals.
-    fn asked_so_often(&self, often: u32) -> impl Future<Output = ()> + Send + use<> {
+    fn stop_signals_received(&self, count: u32) -> impl Future<Output = ()> + Send + use<> {
         let mut stopped = self.stopped.clone();
         async move {
             // A closed channel means that the signal task has ended, so no more signals can arrive.
-            if stopped.wait_for(|times| *times >= often).await.is_err() {
+            if stopped.wait_for(|times| *times >= count).await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
@@ -188,7 +188,7 @@ impl Signals {
 
 /// Runs the service until a signal arrives or it exits.
 async fn supervise(service: Service, local: LocalConfig, log: Arc<Mutex<Log>>) -> ExitCode {
-    install_cryptography();
+    install_crypto_provider();
     let signals = match Signals::listen() {
         Ok(signals) => signals,
         Err(error) => {
@@ -204,12 +204,12 @@ async fn supervise(service: Service, local: LocalConfig, log: Arc<Mutex<Log>>) -
     }
 }
 
-/// Runs the agent, and beside it the router that its configuration may have. The router ends last, to finish the hold of a shutdown.
+/// Runs the agent and, if one is configured, a router. The router exits last, so that it can finish holding clients during a shutdown.
 async fn run_agent_and_router(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> ExitCode {
     let (configs, reloads) = watch::channel(local.clone());
     let first = local.clone();
     let router = tokio::spawn(async move {
-        // A router's problem must not keep the agent from managing PostgreSQL.
+        // A failure of the router must not keep the agent from managing PostgreSQL.
         let failed = |error| tracing::error!("cannot start the router; correct this and reload: {}", chain(&error));
         router::run(Router::open(&first).await.map_err(failed).unwrap_or_default(), reloads).await;
     });
@@ -234,10 +234,10 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
     let expiry = log_expiry(Settings::of(&local).scope, reloads.clone(), Files::of_client);
     let control = async move {
         crate::process::systemd::ready();
-        let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
+        let mut stop_signal = std::pin::pin!(signals.asked_to_stop());
         loop {
             tokio::select! {
-                () = &mut asked_to_stop => break,
+                () = &mut stop_signal => break,
                 Some(()) = signals.hangup.recv() => crate::process::systemd::reloading(),
                 () = certificates.next(Files::of_client(&local).paths()) => {
                     configs.send_replace(local.clone());
@@ -277,16 +277,16 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, confi
         }
     };
     agent.show_log_queue(log.lock().unwrap_or_else(PoisonError::into_inner).handle());
-    let asked_to_stop = signals.asked_to_stop();
+    let stop_signal = signals.asked_to_stop();
     let stopping = async move {
-        asked_to_stop.await;
+        stop_signal.await;
         upgrader.iter().for_each(Upgrader::shut_down);
         crate::process::systemd::stopping();
     };
-    let (handle, again) = (agent.handle().clone(), signals.asked_so_often(2));
+    let (handle, second_signal) = (agent.handle().clone(), signals.stop_signals_received(2));
     tokio::spawn(async move {
-        again.await;
-        // An engine that has exited has nothing to release.
+        second_signal.await;
+        // Sending fails if the engine has already exited, and then there is nothing left to release.
         let _ = handle.send(ha_engine::Command::Shutdown).await;
     });
     let handle = agent.handle().clone();
@@ -336,11 +336,11 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     member_file::ensure_recorded(&volumes).await;
     // Do not wait for a cluster: the other nodes may start later.
     crate::process::systemd::ready();
-    let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
+    let mut stop_signal = std::pin::pin!(signals.asked_to_stop());
     let code = loop {
         let certificate_paths = Files::of_client(&configs.borrow()).paths();
         tokio::select! {
-            () = &mut asked_to_stop => break ExitCode::SUCCESS,
+            () = &mut stop_signal => break ExitCode::SUCCESS,
             // The node has logged the cause. The service manager may restart it.
             _ = controller.ended() => break ExitCode::FAILURE,
             Some(()) = signals.hangup.recv() => {}

@@ -18,13 +18,13 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// HTTP client settings: the `ctl` section, with defaults from `restapi`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpClientSettings {
-    /// The name and password sent with every request.
+    /// The user name and password sent with every request.
     pub credentials: Option<BasicCredentials>,
-    /// The certificates to trust; those of the operating system if absent.
+    /// The CA certificates to trust. If absent, those of the operating system are used.
     pub ca: Option<PathBuf>,
     /// The client certificate.
     pub cert: Option<PathBuf>,
-    /// Its key; in the same file if absent.
+    /// The private key of the client certificate. If absent, it is read from the certificate file.
     pub key: Option<PathBuf>,
     /// The password of the key.
     pub key_password: Option<Secret>,
@@ -34,10 +34,10 @@ pub struct HttpClientSettings {
     pub connect_timeout: Option<Duration>,
 }
 
-/// A name and a password.
+/// A user name and password for HTTP basic authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BasicCredentials {
-    /// The name.
+    /// The user name.
     pub username: String,
     /// The password.
     pub password: Secret,
@@ -50,7 +50,7 @@ impl From<&BasicAuth> for BasicCredentials {
 }
 
 impl BasicCredentials {
-    /// The value after `Basic ` in the `Authorization` header.
+    /// Returns the value that follows `Basic ` in the `Authorization` header.
     pub fn encoded(&self) -> String {
         STANDARD.encode(format!("{}:{}", self.username, self.password.expose()))
     }
@@ -71,7 +71,7 @@ pub enum HttpClientError {
 }
 
 impl HttpClientSettings {
-    /// The settings with which an agent calls other agents. Requests carry the REST API password, so the agent verifies
+    /// Returns the settings with which an agent calls other agents. Requests carry the REST API password, so the agent verifies
     /// its peers as `quoratectl` does. Without a configured CA it accepts any certificate, as Patroni always does.
     pub(crate) fn for_peers(ctl: CtlSettings) -> Self {
         Self {
@@ -91,7 +91,7 @@ impl HttpClientSettings {
     ///
     /// # Errors
     ///
-    /// Certificates, keys or credentials cannot be used.
+    /// Fails if the certificates, keys or credentials cannot be used.
     pub fn client(&self) -> Result<reqwest::Client, HttpClientError> {
         let mut headers = HeaderMap::new();
         if let Some(credentials) = &self.credentials {
@@ -100,8 +100,8 @@ impl HttpClientSettings {
             headers.insert(AUTHORIZATION, value);
         }
         let mut builder = reqwest::Client::builder();
-        if let Some(limit) = self.connect_timeout {
-            builder = builder.connect_timeout(limit);
+        if let Some(timeout) = self.connect_timeout {
+            builder = builder.connect_timeout(timeout);
         }
         builder
             .user_agent(concat!("Quorate/", env!("CARGO_PKG_VERSION")))
@@ -138,7 +138,7 @@ impl HttpClientSettings {
     }
 }
 
-/// The URL of `endpoint` on the server that `api_url` belongs to; `None` if that is not a URL.
+/// Returns the URL of `endpoint` on the server of `api_url`, or `None` if `api_url` is not a URL with a host.
 pub fn endpoint_url(api_url: &str, endpoint: &str) -> Option<String> {
     let mut url = reqwest::Url::parse(api_url).ok().filter(reqwest::Url::has_host)?;
     url.set_path(endpoint);
@@ -147,7 +147,7 @@ pub fn endpoint_url(api_url: &str, endpoint: &str) -> Option<String> {
     Some(url.into())
 }
 
-/// An error of the HTTP client with all its causes, without the URL.
+/// Formats an error of the HTTP client with all its causes, but without the URL.
 pub fn explain(error: reqwest::Error) -> String {
     let text = chain(&error.without_url());
     if !text.contains("invalid peer certificate") {
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_found_beside_the_published_url() {
+    fn endpoint_url_replaces_path_of_published_url() {
         assert_eq!(endpoint_url("http://10.0.0.1:8008/patroni", "liveness").as_deref(), Some("http://10.0.0.1:8008/liveness"));
         assert_eq!(endpoint_url("https://[::1]:8008/patroni?x=1#y", "a").as_deref(), Some("https://[::1]:8008/a"));
         assert_eq!(endpoint_url("nonsense", "a"), None);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn insecure_means_less_with_a_client_certificate() {
+    fn insecure_with_client_certificate_still_verifies_chain() {
         let mut settings = HttpClientSettings::default();
         assert_eq!(settings.tls().verify, Verify::Full);
         settings.insecure = true;

@@ -21,31 +21,32 @@ use super::http::{endpoint_url, explain};
 use crate::format::bounded;
 
 /// Timeout of a status request.
-const STATUS_LIMIT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum timeout of the first failsafe request to a member.
-const WORD_LIMIT: Duration = Duration::from_secs(2);
+const MIN_FAILSAFE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of a liveness probe.
-const LIVENESS_LIMIT: Duration = Duration::from_secs(3);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The header of an agent that has not joined its cluster yet. It may be this agent itself, so the duplicate name check ignores it.
+/// The response header of an agent that has not joined its cluster yet. That may be this agent itself, so the check for a duplicate
+/// name ignores such a response.
 pub(crate) const STARTING: &str = "x-quorate-starting";
 
-/// The header that names the member for which a failsafe request is meant.
+/// The header that names the intended recipient of a failsafe request.
 pub(crate) const RECIPIENT: &str = "x-quorate-recipient";
 
 /// The largest accepted response body.
 const MAX_BODY: usize = 4 << 20;
 
-/// The other agents, reached by their published URLs.
+/// Sends requests to the other agents at their published URLs.
 #[derive(Debug)]
 pub struct HttpPeers {
     client: RwLock<reqwest::Client>,
 }
 
 impl HttpPeers {
-    /// Sends requests with `client`.
+    /// Creates an instance that sends its requests with `client`.
     pub fn new(client: reqwest::Client) -> Self {
         Self { client: RwLock::new(client) }
     }
@@ -56,16 +57,16 @@ impl HttpPeers {
     }
 
     /// Sends a request without a body, and logs nothing. Returns the status code and the body.
-    pub(crate) async fn request(&self, method: http::Method, url: &str, limit: Duration) -> Result<(u16, String), String> {
-        let mut response = self.client().request(method, url).timeout(limit).send().await.map_err(explain)?;
+    pub(crate) async fn request(&self, method: http::Method, url: &str, timeout: Duration) -> Result<(u16, String), String> {
+        let mut response = self.client().request(method, url).timeout(timeout).send().await.map_err(explain)?;
         Ok((response.status().as_u16(), String::from_utf8_lossy(&read(&mut response).await?).into_owned()))
     }
 
-    /// Each member's `GET /patroni`, in order of arrival. It is null without a JSON response.
-    async fn ask_all(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, Value)> {
+    /// Returns each member's response to `GET /patroni`, in order of arrival. The value is null if there is no JSON response.
+    async fn fetch_statuses(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, Value)> {
         let client = self.client();
-        let asked: FuturesUnordered<_> = targets.iter().map(|target| ask(&client, target, deadline)).collect();
-        asked.collect().await
+        let requests: FuturesUnordered<_> = targets.iter().map(|target| fetch_status(&client, target, deadline)).collect();
+        requests.collect().await
     }
 
     pub(crate) fn client(&self) -> reqwest::Client {
@@ -76,17 +77,17 @@ impl HttpPeers {
 #[async_trait]
 impl Peers for HttpPeers {
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)> {
-        self.ask_all(targets, deadline).await.into_iter().map(|(name, document)| (name, read_answer(&document))).collect()
+        self.fetch_statuses(targets, deadline).await.into_iter().map(|(name, document)| (name, read_response(&document))).collect()
     }
 
     async fn reports(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<PeerReport> {
-        self.ask_all(targets, deadline).await.into_iter().map(|(name, document)| read_report(name, &document)).collect()
+        self.fetch_statuses(targets, deadline).await.into_iter().map(|(name, document)| read_report(name, &document)).collect()
     }
 
     async fn health(&self, targets: &[PeerTarget], deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
         let client = self.client();
-        let verdicts = futures::future::join_all(targets.iter().map(|target| ask_for_health(&client, target, deadline))).await;
-        Some(verdicts.into_iter().flatten().collect())
+        let levels = futures::future::join_all(targets.iter().map(|target| fetch_health(&client, target, deadline))).await;
+        Some(levels.into_iter().flatten().collect())
     }
 
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
@@ -96,11 +97,12 @@ impl Peers for HttpPeers {
             body["slots"] = json!(slots);
         }
         let body = body.to_string();
-        let mut asked: FuturesUnordered<_> = targets.iter().map(|target| ask_one_for_word(&client, target, &body, deadline)).collect();
+        let mut requests: FuturesUnordered<_> =
+            targets.iter().map(|target| request_failsafe_ack(&client, target, &body, deadline)).collect();
         let mut positions = BTreeMap::new();
         // One rejection decides the result, so the other responses are not awaited.
-        while let Some((name, word)) = asked.next().await {
-            positions.extend(word?.map(|position| (name, position)));
+        while let Some((name, ack)) = requests.next().await {
+            positions.extend(ack?.map(|position| (name, position)));
         }
         Some(positions)
     }
@@ -111,8 +113,8 @@ impl Peers for HttpPeers {
 
     async fn is_alive(&self, api_url: &str, deadline: Deadline) -> bool {
         let Some(url) = endpoint_url(api_url, "liveness") else { return false };
-        let limit = LIVENESS_LIMIT.min(deadline.remaining());
-        self.client().get(url).timeout(limit).send().await.is_ok_and(|response| !response.headers().contains_key(STARTING))
+        let timeout = LIVENESS_TIMEOUT.min(deadline.remaining());
+        self.client().get(url).timeout(timeout).send().await.is_ok_and(|response| !response.headers().contains_key(STARTING))
     }
 
     async fn is_running(&self, target: &PeerTarget, scope: &str, system_id: Option<&str>, deadline: Deadline) -> bool {
@@ -133,7 +135,7 @@ impl Peers for HttpPeers {
     }
 }
 
-/// The hosts of the member's agent and server.
+/// Returns the host names of the member's agent and PostgreSQL server.
 fn host_names(member: &Member) -> impl Iterator<Item = String> {
     let agent = member.record.api_url.as_deref().and_then(|url| Some(reqwest::Url::parse(url).ok()?.domain()?.to_owned()));
     let server = member.record.conn_url.as_deref().and_then(ConnUrl::parse).map(|url| url.host);
@@ -145,8 +147,8 @@ fn differs(reported: &Value, expected: &str) -> bool {
     reported.as_str().is_some_and(|reported| !reported.is_empty() && reported != expected)
 }
 
-/// Parses the status of `target`. It is null if a standby of another name has received the address, because that node would vote twice.
-/// A primary counts under any name.
+/// Parses the status of `target`. Returns null if a standby with another name responds at that address, because that node would
+/// otherwise be counted twice. A primary counts under any name.
 fn status_of(target: &PeerTarget, body: &[u8]) -> Value {
     let status: Value = bounded::parse(body).unwrap_or_default();
     let responder = &status["patroni"]["name"];
@@ -157,14 +159,14 @@ fn status_of(target: &PeerTarget, body: &[u8]) -> Value {
     status
 }
 
-/// The value of the header [`RECIPIENT`] for this member.
+/// Returns the value of the header [`RECIPIENT`] for this member.
 pub(crate) fn recipient(name: &MemberName) -> String {
     form_urlencoded::byte_serialize(name.as_str().as_bytes()).collect()
 }
 
-/// Sends a failsafe request to one member, and returns its acknowledgement with its position, if any. An unreachable member is retried with
-/// the remaining time, because the link may only be slow.
-async fn ask_one_for_word(
+/// Sends a failsafe request to one member. Returns its name and, if it accepts, its optional WAL position. A failed request is retried
+/// once with the remaining time, because the link may only be slow.
+async fn request_failsafe_ack(
     client: &reqwest::Client,
     target: &PeerTarget,
     body: &str,
@@ -175,12 +177,12 @@ async fn ask_one_for_word(
         tracing::warn!("Request failed to {name}: POST {api_url} (not a URL)");
         return (name.clone(), None);
     };
-    let first = WORD_LIMIT.max(deadline.remaining() / 2);
-    let mut answer = post(client, name, &url, body, first.min(deadline.remaining())).await;
-    if answer.is_err() && !deadline.has_passed() {
-        answer = post(client, name, &url, body, deadline.remaining()).await;
+    let first_timeout = MIN_FAILSAFE_TIMEOUT.max(deadline.remaining() / 2);
+    let mut response = post(client, name, &url, body, first_timeout.min(deadline.remaining())).await;
+    if response.is_err() && !deadline.has_passed() {
+        response = post(client, name, &url, body, deadline.remaining()).await;
     }
-    match answer {
+    match response {
         Ok((accepted, position, text)) => {
             tracing::info!("Got response from {name} {url}: {text}");
             (name.clone(), accepted.then_some(position))
@@ -192,24 +194,24 @@ async fn ask_one_for_word(
     }
 }
 
-/// Returns whether the member accepted, its position, and the response text.
+/// Posts a failsafe request. Returns whether the member accepted, its WAL position, and the response text.
 async fn post(
     client: &reqwest::Client,
     to: &MemberName,
     url: &str,
     body: &str,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(bool, Option<Lsn>, String), String> {
     let request = client.post(url).header(http::header::CONTENT_TYPE, "application/json").body(body.to_owned());
-    let mut response = request.header(RECIPIENT, recipient(to)).timeout(limit).send().await.map_err(explain)?;
+    let mut response = request.header(RECIPIENT, recipient(to)).timeout(timeout).send().await.map_err(explain)?;
     let position = response.headers().get("lsn").and_then(|lsn| lsn.to_str().ok()?.trim().parse().ok()).map(Lsn);
     let text = read(&mut response).await?;
     Ok((response.status() == http::StatusCode::OK && text == b"Accepted", position, String::from_utf8_lossy(&text).into_owned()))
 }
 
-async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> (MemberName, Value) {
+async fn fetch_status(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> (MemberName, Value) {
     let PeerTarget { name, api_url } = target;
-    let answer = match fetch(client, api_url, STATUS_LIMIT.min(deadline.remaining())).await {
+    let status = match fetch(client, api_url, STATUS_TIMEOUT.min(deadline.remaining())).await {
         Ok(body) => {
             tracing::info!("Got response from {name} {api_url}: {}", String::from_utf8_lossy(&body));
             status_of(target, &body)
@@ -219,18 +221,18 @@ async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) 
             Value::Null
         }
     };
-    (name.clone(), answer)
+    (name.clone(), status)
 }
 
-async fn ask_for_health(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> Option<(MemberName, Level)> {
-    let body = fetch(client, &target.api_url, STATUS_LIMIT.min(deadline.remaining())).await.ok()?;
+async fn fetch_health(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> Option<(MemberName, Level)> {
+    let body = fetch(client, &target.api_url, STATUS_TIMEOUT.min(deadline.remaining())).await.ok()?;
     let status = status_of(target, &body);
     let is_reported = |level: &Level| status["quorate"]["health"]["status"] == level.as_str();
     Some((target.name.clone(), [Level::Healthy, Level::Degraded, Level::Failed].into_iter().find(is_reported)?))
 }
 
-async fn fetch(client: &reqwest::Client, url: &str, limit: Duration) -> Result<Vec<u8>, String> {
-    let mut response = client.get(url).timeout(limit).send().await.map_err(explain)?;
+async fn fetch(client: &reqwest::Client, url: &str, timeout: Duration) -> Result<Vec<u8>, String> {
+    let mut response = client.get(url).timeout(timeout).send().await.map_err(explain)?;
     read(&mut response).await
 }
 
@@ -249,20 +251,20 @@ pub(crate) async fn read_at_most(response: &mut reqwest::Response, limit: usize)
     Ok(body)
 }
 
-/// A `GET /patroni` response as an election reads it.
+/// Converts a `GET /patroni` response into the report that an election uses.
 pub(crate) fn read_report(name: MemberName, document: &Value) -> PeerReport {
-    PeerReport::new(name, read_answer(document), Standing::from_json(&document["quorate"]["standing"]))
+    PeerReport::new(name, read_response(document), Standing::from_json(&document["quorate"]["standing"]))
         .with_replayed(document["xlog"]["replayed_location"].as_u64().map(Lsn))
         .with_failsafe(document["failsafe_mode_is_active"] == true)
 }
 
-fn read_answer(document: &Value) -> PeerAnswer {
+fn read_response(document: &Value) -> PeerAnswer {
     read_status(document).map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
 }
 
-/// `None` if the document has no positions, as on a stopped or cloning node.
+/// Parses a `GET /patroni` response. Returns `None` if it has no WAL positions, as on a stopped or cloning node.
 pub(crate) fn read_status(document: &Value) -> Option<PeerStatus> {
-    // `wal` is what some versions called it.
+    // Some versions named this section `wal`.
     let positions = ["wal", "xlog"].iter().find_map(|key| document.get(*key).filter(|value| !is_empty(value)))?;
     let positions = positions.as_object()?;
     let writes = position(positions, "location")? > Lsn::ZERO;
@@ -270,7 +272,7 @@ pub(crate) fn read_status(document: &Value) -> Option<PeerStatus> {
     let in_recovery = !writes && !matches!(role, Some("primary" | "master"));
     let position =
         if in_recovery { position(positions, "received_location")?.max(position(positions, "replayed_location")?) } else { Lsn::ZERO };
-    let about = document.get("patroni");
+    let patroni = document.get("patroni");
     let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
     Some(PeerStatus {
         in_recovery,
@@ -278,7 +280,7 @@ pub(crate) fn read_status(document: &Value) -> Option<PeerStatus> {
         timeline: document.get("timeline").and_then(Value::as_u64).and_then(|number| u32::try_from(number).ok()).and_then(Timeline::known),
         tags: Tags(document.get("tags").and_then(Value::as_object).cloned().unwrap_or_default()),
         watchdog_failed: document.get("watchdog_failed").and_then(Value::as_bool).unwrap_or(false),
-        scope: text(about.and_then(|about| about.get("scope"))),
+        scope: text(patroni.and_then(|patroni| patroni.get("scope"))),
         system_id: text(document.get("database_system_identifier")),
     })
 }
@@ -287,7 +289,7 @@ fn is_empty(value: &Value) -> bool {
     value.is_null() || value.as_object().is_some_and(Map::is_empty)
 }
 
-/// A position in bytes: 0 if absent, `None` if invalid.
+/// Returns the WAL position at `key`: 0 if it is absent, and `None` if it is invalid.
 fn position(positions: &Map<String, Value>, key: &str) -> Option<Lsn> {
     match positions.get(key) {
         None | Some(Value::Null) => Some(Lsn::ZERO),
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_stands_at_the_larger_of_its_positions() {
+    fn replica_position_is_max_of_received_and_replayed() {
         let status = parse(&json!({
             "state": "running", "role": "replica", "timeline": 3, "tags": {"nofailover": true},
             "xlog": {"received_location": 20, "replayed_location": 10, "replayed_timestamp": null, "paused": false},
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writable_server_is_known_by_its_location_or_its_role() {
+    fn primary_is_detected_by_location_or_role() {
         for document in [
             json!({"role": "replica", "xlog": {"location": 7}}),
             json!({"role": "primary", "xlog": {"location": 0}}),
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_positions_is_not_reachable() {
+    fn status_without_wal_positions_counts_as_unreachable() {
         for document in [
             json!({"state": "stopped", "role": "replica"}),
             json!({"xlog": {}}),
@@ -356,18 +358,18 @@ mod tests {
         assert_eq!(read_status(&Value::Null), None);
     }
 
-    /// A server that answers every connection with `answer`, or never if there is none.
-    async fn server(answer: Option<&'static str>) -> String {
+    /// Starts a server that sends `response` on every connection, or never responds if that is `None`. Returns its URL.
+    async fn server(response: Option<&'static str>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/patroni", listener.local_addr().unwrap());
         tokio::spawn(async move {
-            let mut kept = Vec::new();
+            let mut open_streams = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
                 let _ = stream.read(&mut [0; 1024]).await;
-                if let Some(answer) = answer {
-                    let _ = stream.write_all(answer.as_bytes()).await;
+                if let Some(response) = response {
+                    let _ = stream.write_all(response.as_bytes()).await;
                 } else {
-                    kept.push(stream);
+                    open_streams.push(stream);
                 }
             }
         });
@@ -378,18 +380,19 @@ mod tests {
         PeerTarget { name: MemberName::from(name), api_url }
     }
 
+    /// Must hold: case 35
     #[tokio::test]
-    async fn hard_case_35_everybody_is_asked_at_once_and_is_in_the_result_in_order_of_arrival() {
+    async fn poll_is_concurrent_and_returns_in_arrival_order() {
         let silent = server(None).await;
         let good = server(Some("HTTP/1.0 503 x\r\n\r\n{\"xlog\": {\"replayed_location\": 5}}")).await;
         let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
         let targets = [target("silent", silent), target("bad", "nonsense".to_owned()), target("good", good)];
         // The silent member times out long after the others have responded.
-        let answers = peers.poll(&targets, Deadline::after(Duration::from_secs(60))).await;
-        let names: Vec<_> = answers.iter().map(|(name, _)| name.as_str()).collect();
+        let responses = peers.poll(&targets, Deadline::after(Duration::from_secs(60))).await;
+        let names: Vec<_> = responses.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["bad", "good", "silent"]);
-        assert!(matches!(&answers[1].1, PeerAnswer::Status(status) if status.position == Lsn(5)));
-        assert_eq!(answers[2].1, PeerAnswer::Unreachable);
+        assert!(matches!(&responses[1].1, PeerAnswer::Status(status) if status.position == Lsn(5)));
+        assert_eq!(responses[2].1, PeerAnswer::Unreachable);
     }
 
     const ACCEPTED: &str = "HTTP/1.0 200 OK\r\nlsn: 5\r\n\r\nAccepted";
@@ -404,42 +407,42 @@ mod tests {
         }
     }
 
-    async fn ask_for_word(targets: &[PeerTarget], limit: Duration) -> Option<BTreeMap<MemberName, Lsn>> {
+    async fn failsafe_check(targets: &[PeerTarget], timeout: Duration) -> Option<BTreeMap<MemberName, Lsn>> {
         let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
-        let deadline = Deadline::after(limit);
+        let deadline = Deadline::after(timeout);
         // After a rejection the silent member must not be awaited.
         tokio::time::timeout(Duration::from_secs(60), peers.ask_for_word(targets, &call(), deadline)).await.unwrap()
     }
 
     /// Must hold: X7
     #[tokio::test]
-    async fn only_a_clear_yes_of_everybody_counts() {
+    async fn failsafe_check_requires_acceptance_by_every_member() {
         let long = Duration::from_secs(600);
-        let yes = target("yes", server(Some(ACCEPTED)).await);
+        let accepting = target("yes", server(Some(ACCEPTED)).await);
         let without_position = target("brief", server(Some("HTTP/1.0 200 OK\r\n\r\nAccepted")).await);
-        let both = [yes.clone(), without_position];
-        assert_eq!(ask_for_word(&both, long).await, Some(BTreeMap::from([("yes".into(), Lsn(5))])));
-        assert_eq!(ask_for_word(&[], long).await, Some(BTreeMap::new()), "who is alone needs nobody's word");
+        let both = [accepting.clone(), without_position];
+        assert_eq!(failsafe_check(&both, long).await, Some(BTreeMap::from([("yes".into(), Lsn(5))])));
+        assert_eq!(failsafe_check(&[], long).await, Some(BTreeMap::new()), "a leader without peers needs no acknowledgement");
         let silent = target("silent", server(None).await);
-        for no in [
+        for rejection in [
             "HTTP/1.0 500 x\r\n\r\nRunning as a leader",
             "HTTP/1.0 502 x\r\n\r\n",
             "HTTP/1.0 200 OK\r\n\r\nAccepted, I think",
             "HTTP/1.0 201 x\r\n\r\nAccepted",
         ] {
-            let no = target("no", server(Some(no)).await);
-            assert_eq!(ask_for_word(&[silent.clone(), yes.clone(), no], long).await, None);
+            let rejecting = target("no", server(Some(rejection)).await);
+            assert_eq!(failsafe_check(&[silent.clone(), accepting.clone(), rejecting], long).await, None);
         }
-        assert_eq!(ask_for_word(&[silent, yes.clone()], Duration::from_millis(500)).await, None);
-        assert_eq!(ask_for_word(&[yes, target("bad", "nonsense".to_owned())], long).await, None);
+        assert_eq!(failsafe_check(&[silent, accepting.clone()], Duration::from_millis(500)).await, None);
+        assert_eq!(failsafe_check(&[accepting, target("bad", "nonsense".to_owned())], long).await, None);
     }
 
     /// Patroni's agents read these fields.
     #[tokio::test]
-    async fn the_question_is_a_document_with_the_names_that_patroni_knows() {
+    async fn failsafe_request_uses_patroni_field_names() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let asked = target("b", format!("http://{}/patroni", listener.local_addr().unwrap()));
-        let heard = tokio::spawn(async move {
+        let peer = target("b", format!("http://{}/patroni", listener.local_addr().unwrap()));
+        let received = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let (mut text, mut part) = (String::new(), [0; 1024]);
             while !text.ends_with('}') {
@@ -449,9 +452,9 @@ mod tests {
             stream.write_all(ACCEPTED.as_bytes()).await.unwrap();
             text
         });
-        assert!(ask_for_word(&[asked], Duration::from_secs(10)).await.is_some());
-        let heard = heard.await.unwrap();
-        let (head, body) = heard.split_once("\r\n\r\n").unwrap();
+        assert!(failsafe_check(&[peer], Duration::from_secs(10)).await.is_some());
+        let received = received.await.unwrap();
+        let (head, body) = received.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("POST /failsafe HTTP/1.1\r\n") && head.to_lowercase().contains("content-length: "), "{head}");
         let expected = json!({
             "name": "a", "conn_url": "postgres://a:5432/postgres", "api_url": "http://a:8008/patroni", "slots": {"a": 7},
@@ -459,9 +462,11 @@ mod tests {
         assert_eq!(bounded::parse::<Value>(body).unwrap(), expected);
     }
 
-    /// Must hold: X7
+    /// The first connection breaks, and the second one responds only after the minimum timeout.
+    ///
+    /// Must hold: X7, case 97
     #[tokio::test]
-    async fn hard_case_97_a_slow_link_is_given_the_time_that_is_left_and_a_broken_one_a_second_chance() {
+    async fn failsafe_request_is_retried_with_remaining_time() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let slow = target("slow", format!("http://{}/patroni", listener.local_addr().unwrap()));
         tokio::spawn(async move {
@@ -469,16 +474,16 @@ mod tests {
             drop(listener.accept().await);
             while let Ok((mut stream, _)) = listener.accept().await {
                 let _ = stream.read(&mut [0; 1024]).await;
-                tokio::time::sleep(WORD_LIMIT + Duration::from_millis(500)).await;
+                tokio::time::sleep(MIN_FAILSAFE_TIMEOUT + Duration::from_millis(500)).await;
                 let _ = stream.write_all(ACCEPTED.as_bytes()).await;
             }
         });
-        assert!(ask_for_word(&[slow], Duration::from_secs(30)).await.is_some());
+        assert!(failsafe_check(&[slow], Duration::from_secs(30)).await.is_some());
     }
 
     /// Must hold: case 16
     #[tokio::test]
-    async fn any_answer_is_a_sign_of_life_and_silence_is_none() {
+    async fn any_http_response_counts_as_alive() {
         let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
         let (long, short) = (Deadline::after(Duration::from_secs(60)), Deadline::after(Duration::from_millis(300)));
         assert!(peers.is_alive(&server(Some("HTTP/1.0 503 no\r\n\r\n")).await, long).await);
@@ -491,7 +496,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_an_agent_with_the_same_identity_is_a_duplicate() {
+    async fn only_agent_with_same_identity_is_duplicate() {
         let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
         for (status, expected) in [
             (json!({"patroni": {"scope": "s", "name": "a"}, "database_system_identifier": "1"}), true),
@@ -508,12 +513,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_standby_at_another_members_address_does_not_respond_for_it() {
+    async fn standby_at_another_members_address_is_ignored() {
         let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
         for (name, position, counts) in [("a", "replayed_location", true), ("b", "replayed_location", false), ("b", "location", true)] {
-            let asked = responder(&json!({"patroni": {"name": name}, "xlog": {position: 5}})).await;
-            let answers = peers.poll(&[asked], Deadline::after(Duration::from_secs(60))).await;
-            assert_eq!(answers[0].1 != PeerAnswer::Unreachable, counts, "{name} {position}");
+            let peer = responder(&json!({"patroni": {"name": name}, "xlog": {position: 5}})).await;
+            let responses = peers.poll(&[peer], Deadline::after(Duration::from_secs(60))).await;
+            assert_eq!(responses[0].1 != PeerAnswer::Unreachable, counts, "{name} {position}");
         }
     }
 }

@@ -8,19 +8,19 @@ use anyhow::{Context as _, Result, ensure};
 use nix::unistd::{Uid, User};
 use tokio::io::AsyncWriteExt as _;
 
-/// The limit for a program that does no lengthy work.
-const LIMIT: Duration = Duration::from_secs(120);
-/// `sudo` may have left these out.
+/// The timeout for a program that does no lengthy work.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The system directories, which `sudo` may have removed from `PATH`.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 pub(in crate::cli) struct Command {
     name: String,
     command: tokio::process::Command,
     input: String,
-    limit: Duration,
+    timeout: Duration,
 }
 
-/// What a program has printed.
+/// The exit status and output of a program.
 pub(in crate::cli) struct Finished {
     pub(in crate::cli) is_success: bool,
     pub(in crate::cli) stdout: String,
@@ -36,14 +36,15 @@ pub(in crate::cli) fn is_installed(program: &str) -> bool {
 }
 
 impl Command {
-    /// A program that runs as root, without the caller's variables.
+    /// Creates a command that runs as the current user, usually root, without the caller's environment variables.
     pub(in crate::cli) fn new(program: &str) -> Self {
         let mut command = tokio::process::Command::new(program);
         command.env_clear().env("PATH", search_path()).current_dir("/").kill_on_drop(true);
-        Self { name: program.to_owned(), command, input: String::new(), limit: LIMIT }
+        Self { name: program.to_owned(), command, input: String::new(), timeout: DEFAULT_TIMEOUT }
     }
 
-    /// A program that runs as a service's user. That user can edit the files that name it, and may be alone in having access to a mount.
+    /// Creates a command that runs as a service's user. That user can edit the files that name the program, so root must not run it.
+    /// That user may also be the only one with access to a mount.
     pub(in crate::cli) fn as_user(user: &User, program: &str) -> Self {
         if user.uid == Uid::effective() {
             return Self::new(program);
@@ -67,9 +68,9 @@ impl Command {
         Self { input, ..self }
     }
 
-    /// For the start or stop of a server, which takes as long as its data require. systemd supervises it.
+    /// Removes the timeout. The time to start or stop a server depends on its data, and systemd supervises it.
     pub(in crate::cli) fn without_limit(self) -> Self {
-        Self { limit: Duration::MAX, ..self }
+        Self { timeout: Duration::MAX, ..self }
     }
 
     pub(in crate::cli) async fn finish(mut self) -> Result<Finished> {
@@ -78,18 +79,18 @@ impl Command {
         let mut child = spawned.with_context(|| format!("cannot run {name}"))?;
         let work = async {
             if let Some(mut stdin) = child.stdin.take() {
-                // The exit status tells why a program has not read its input.
+                // A write error is ignored: the exit status shows why the program has not read its input.
                 let _ = stdin.write_all(self.input.as_bytes()).await;
             }
             child.wait_with_output().await
         };
-        let output = tokio::time::timeout(self.limit, work).await;
-        let output = output.ok().with_context(|| format!("{name} has not ended within {} s", self.limit.as_secs()))??;
+        let output = tokio::time::timeout(self.timeout, work).await;
+        let output = output.ok().with_context(|| format!("{name} has not ended within {} s", self.timeout.as_secs()))??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         Ok(Finished { is_success: output.status.success(), stdout: text(&output.stdout), stderr: text(&output.stderr) })
     }
 
-    /// Returns the standard output, unless the program fails.
+    /// Runs the program and returns its standard output. Fails if its exit status is not zero.
     pub(in crate::cli) async fn run(self) -> Result<String> {
         let name = self.name.clone();
         let Finished { is_success, stdout, stderr } = self.finish().await?;

@@ -1,4 +1,4 @@
-//! Decides which files in `/etc/quorate` change. Pure.
+//! Decides which files in `/etc/quorate` change. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -16,20 +16,20 @@ use crate::cli::init::render::INSTALLED;
 
 /// The state of the files after a run.
 pub(super) struct Outcome {
-    /// All files that the run has read or writes.
+    /// All files that the run has read or will write.
     pub(super) files: Files,
     pub(super) baselines: Baselines,
-    /// The baselines that the present files were compared with.
+    /// The baselines with which the existing files were compared.
     pub(super) former_baselines: Baselines,
-    /// The member's configuration with all layers.
+    /// The member's configuration, with all layers merged.
     pub(super) settings: Value,
-    /// One line for each file that changes. It names keys, but no values.
+    /// One line for each file that changes. The lines contain keys, but no values.
     pub(super) changes: Vec<String>,
     /// The dotted keys of the settings whose effective value changes, in any file.
     pub(super) changed_keys: BTreeSet<String>,
 }
 
-/// The names of the files that matter for `bundle`.
+/// Returns the names of the files that the installation of `bundle` reads or writes.
 pub(super) fn names(bundle: &Bundle, state: Option<&State>) -> BTreeSet<String> {
     let mut names = BTreeSet::from([RECOVERY.to_owned()]);
     names.extend(bundle.kind().member_file());
@@ -81,7 +81,7 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
     if let Some(name) = member_file.filter(|_| !is_member || record.is_none()) {
         outcome.files.insert(name, String::new());
     }
-    // A recovery is installed with a new member, or not at all.
+    // The recovery settings are installed only together with a new member.
     let is_recovering = !has_joined && (!is_member || present.contains_key(RECOVERY) || state.is_some_and(State::is_unstarted));
     match bundle.files.get(RECOVERY).filter(|_| is_recovering) {
         Some(recovery) => outcome.replace_opaque(RECOVERY, recovery)?,
@@ -96,7 +96,7 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
     Ok(outcome)
 }
 
-/// Whether `name` is a new certificate for the key that the host has. It replaces any other, which may have expired.
+/// Whether `name` is a new certificate for the host's existing key. It replaces any installed certificate, which may have expired.
 fn is_renewal(bundle: &Bundle, name: &str, outcome: &Outcome) -> bool {
     let (certificate, key) = (format!("{}.crt", bundle.kind()), format!("{}.key", bundle.kind()));
     let is_known = |versions: &Vec<String>| versions.contains(&baseline(name, &bundle.files[name]));
@@ -104,7 +104,7 @@ fn is_renewal(bundle: &Bundle, name: &str, outcome: &Outcome) -> bool {
 }
 
 impl Outcome {
-    /// The copies of the description's own settings look like a place for edits, which the next change would lose.
+    /// Fails if the host's copy of one of the description's layers has been edited, because the next change would overwrite that edit.
     fn ensure_layers_unedited(&self, bundle: &Bundle) -> Result<()> {
         for (name, versions) in self.former_baselines.iter().filter(|(name, _)| is_layer(name)) {
             let Some(present) = self.files.get(name) else { continue };
@@ -125,11 +125,12 @@ impl Outcome {
 
     fn replace(&mut self, bundle: &Bundle, name: &str, syntax: Syntax, keeps_edits: bool) -> Result<()> {
         let local = Layer::Local.of(name);
-        let own = |file: String, files: &Files, may_conflict| Own { path: path_of(&file), text: files.get(&file).cloned(), may_conflict };
-        // In other files, `quorate init` has merged the description's layers.
+        let custom_layer =
+            |file: String, files: &Files, may_conflict| Own { path: path_of(&file), text: files.get(&file).cloned(), may_conflict };
+        // For files other than YAML, `quorate init` has already merged the description's layers.
         let inherited = [Layer::All, Layer::Member].into_iter().filter(|_| syntax == Syntax::Yaml);
-        let mut layers = Vec::from_iter(inherited.map(|layer| own(layer.of(name), &bundle.files, false)));
-        layers.push(own(local.clone(), &self.files, true));
+        let mut layers = Vec::from_iter(inherited.map(|layer| custom_layer(layer.of(name), &bundle.files, false)));
+        layers.push(custom_layer(local.clone(), &self.files, true));
         let generated = &bundle.files[name];
         let replacement = Replacement {
             path: &path_of(name),
@@ -165,7 +166,7 @@ impl Outcome {
         }
     }
 
-    /// Keeps a copy of a file that may have the user's comments.
+    /// Removes a file. An edited settings file is saved as `NAME.former`, because it may contain the user's comments.
     fn remove(&mut self, name: &str) {
         let Some(content) = self.files.remove(name) else { return };
         let is_unedited = self.former_baselines.get(name).is_some_and(|versions| versions.contains(&baseline(name, &content)));
@@ -174,7 +175,7 @@ impl Outcome {
         }
     }
 
-    /// Leaves pgBackRest's configuration to the agent, and keeps the edits in one that an earlier version has installed.
+    /// Prepares pgBackRest's configuration for the agent to write. Preserves the edits in a copy that an earlier version installed.
     fn prepare_backups(&mut self, bundle: &Bundle, present: &Files, is_member: bool) -> Result<()> {
         // The agent cannot create a file in this directory.
         self.files.entry(CONFIGURATION.to_owned()).or_default();
@@ -207,12 +208,12 @@ impl Outcome {
     }
 
     fn describe_changes(&mut self, bundle: &Bundle, present: &Files, is_member: bool) -> Result<()> {
-        let of_settings = if is_member { changed_keys(&settings_in(present, bundle.kind())?, &self.settings) } else { Vec::new() };
+        let changed_settings = if is_member { changed_keys(&settings_in(present, bundle.kind())?, &self.settings) } else { Vec::new() };
         for name in BTreeSet::from_iter(present.keys().chain(self.files.keys())) {
             let (old, new) = (present.get(name), self.files.get(name));
             let keys = match (Syntax::of(name), new) {
                 _ if old == new => continue,
-                (Some(Syntax::Yaml), _) => of_settings.clone(),
+                (Some(Syntax::Yaml), _) => changed_settings.clone(),
                 (Some(syntax @ Syntax::Ini), Some(new)) => {
                     let old = syntax.parse(old.filter(|_| is_member).map_or("", String::as_str), &path_of(name))?;
                     changed_keys(&old, &syntax.parse(new, name)?)
@@ -227,12 +228,12 @@ impl Outcome {
             });
             self.changed_keys.extend(keys);
         }
-        self.changed_keys.extend(of_settings);
+        self.changed_keys.extend(changed_settings);
         self.changed_keys.extend(pgbackrest::changed_options(present, &self.files)?);
         Ok(())
     }
 
-    /// The settings that only this host has, each as its file and key.
+    /// Returns the file and key of each setting that only this host has.
     pub(super) fn local_settings(&self) -> Result<Vec<(String, String)>> {
         let mut settings = Vec::new();
         let names = BTreeSet::from_iter(self.baselines.keys().map(String::as_str).chain([CONFIGURATION]));
@@ -245,7 +246,7 @@ impl Outcome {
     }
 }
 
-/// The retention of a host with these `files`, if it still has the configuration that an earlier version has installed.
+/// Returns the retention configured in `files`, if they still include the pgBackRest configuration that an earlier version installed.
 pub(super) fn retention_in(files: &Files) -> Result<Option<Retention>> {
     let installed = files.get(CONFIGURATION).filter(|text| pgbackrest::is_installed_copy(text));
     installed.map(|text| pgbackrest::retention_in(text, &path_of(CONFIGURATION))).transpose()

@@ -1,4 +1,4 @@
-//! One run of `quorate apply`: observes the host, decides, and then acts.
+//! One run of `quorate apply`: inspects the host, plans the changes, and then makes them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,29 +22,29 @@ use crate::cli::init::render::INSTALLED;
 use crate::volumes::mounts::Mounts;
 
 /// The settings that a service reads only when it starts.
-const ADDRESSES: [&str; 3] = ["raft.self_addr", "postgresql.connect_address", "pgbouncer.listen_addr"];
+const ADDRESS_SETTINGS: [&str; 3] = ["raft.self_addr", "postgresql.connect_address", "pgbouncer.listen_addr"];
 const DATA_DIR: &str = "/postgresql/data_dir";
 
-/// What a run finds on a host, and what it changes there. It holds no secret.
+/// The state of a host and the changes that a run makes there. Contains no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(in crate::cli) struct Report {
     /// Whether the run starts the member.
     pub(in crate::cli) is_new: bool,
     pub(in crate::cli) is_running: bool,
-    /// Empty if the host is up to date.
+    /// One line for each change. Empty if the host is up to date.
     pub(in crate::cli) changes: Vec<String>,
     /// Whether the service must restart before the run, because its program cannot read the new files.
     pub(in crate::cli) is_outdated: bool,
-    /// Whether it must restart after the run, because its address changes.
+    /// Whether the service must restart after the run, because its address changes.
     pub(in crate::cli) needs_restart: bool,
-    /// Whether a parameter of PostgreSQL changes, which may need a restart.
+    /// Whether a PostgreSQL parameter changes, which may require a restart.
     pub(in crate::cli) changes_parameters: bool,
     pub(in crate::cli) changes_repository: bool,
-    /// The major version of a node's data, or of a new node's programs.
+    /// The PostgreSQL major version of a node's data directory, or of a new node's programs.
     pub(in crate::cli) version: Option<u32>,
-    /// The settings that only this host has, each as its file and key.
+    /// The file and key of each setting that only this host has.
     pub(in crate::cli) local_settings: Vec<(String, String)>,
-    /// The host's own retention, while it has the backup scripts of an earlier version.
+    /// The backup retention configured on the host, if it still has the backup scripts of an earlier version.
     pub(in crate::cli) retention: Option<Retention>,
 }
 
@@ -60,30 +60,30 @@ pub(super) struct Installation<'a> {
     packaged: Vec<Packaged>,
     /// The script that creates the agent's users on an adopted server.
     users_script: Option<String>,
-    /// The directories of a former member that are in the way.
+    /// The directories of a former member that must be moved aside.
     leftovers: Vec<PathBuf>,
     pub(super) report: Report,
 }
 
-fn installed() -> Directory {
+fn install_directory() -> Directory {
     Directory::unlocked(INSTALLED.into())
 }
 
 fn read_state(kind: Kind) -> Result<Option<State>> {
     let name = State::file(kind);
-    let state = installed().read_if_present(&name)?.map(|text| State::parse(&text)).transpose();
+    let state = install_directory().read_if_present(&name)?.map(|text| State::parse(&text)).transpose();
     state.with_context(|| format!("cannot use {INSTALLED}/{name}"))
 }
 
 fn read_files(names: impl IntoIterator<Item = String>) -> Result<Files> {
     let mut files = Files::new();
     for name in names {
-        files.extend(installed().read_if_present(&name)?.map(|content| (name, content)));
+        files.extend(install_directory().read_if_present(&name)?.map(|content| (name, content)));
     }
     Ok(files)
 }
 
-/// The service of `member`, if this host has its files.
+/// Returns the service of `member`, if this host has that member's files.
 pub(super) async fn service_of(member: &Identity, ca: &str) -> Result<Option<Service>> {
     let kind = member.kind;
     let present = read_files([kind.configuration(), kind.copy_of(CA_CERT)])?;
@@ -98,7 +98,7 @@ pub(super) fn installed_retention() -> Result<Option<Retention>> {
 }
 
 impl<'a> Installation<'a> {
-    /// Decides what to do, or refuses. It changes nothing.
+    /// Plans and verifies the installation without changing the host. Fails if the member cannot be installed.
     pub(super) async fn prepare(bundle: &'a Bundle) -> Result<Self> {
         bundle.manifest.check()?;
         ensure!(bundle.files.keys().all(|name| bundle.manifest.files.contains(name)), "the member has a file that its manifest lacks");
@@ -125,7 +125,7 @@ impl<'a> Installation<'a> {
         let is_stale = self.state.as_ref().is_some_and(|state| state.stale_invocation.as_ref() == Some(&self.service.invocation));
         let configuration = self.bundle.kind().configuration();
         let has_layer = |layer: &Layer| self.outcome.files.contains_key(&layer.of(&configuration));
-        let has_own_settings = [Layer::All, Layer::Member, Layer::Local].iter().any(has_layer);
+        let has_custom_settings = [Layer::All, Layer::Member, Layer::Local].iter().any(has_layer);
         let changes_backups = keys.iter().any(|key| is_backup_setting(key));
         let locates_repository = |key: &String| is_backup_setting(key) || (key.contains(".repo1-") && !key.contains("retention"));
         let has_repository = self.bundle.manifest.repository.is_some();
@@ -134,8 +134,8 @@ impl<'a> Installation<'a> {
             is_new: !is_member || self.state.as_ref().is_some_and(State::is_unstarted),
             is_running,
             changes: Vec::new(),
-            is_outdated: is_running && (has_own_settings || changes_backups) && self.service.is_outdated().await,
-            needs_restart: is_running && (is_stale || ADDRESSES.iter().any(|key| keys.contains(*key))),
+            is_outdated: is_running && (has_custom_settings || changes_backups) && self.service.is_outdated().await,
+            needs_restart: is_running && (is_stale || ADDRESS_SETTINGS.iter().any(|key| keys.contains(*key))),
             changes_parameters: changes_backups
                 || keys.iter().any(|key| key.starts_with("postgresql.parameters.") || key == "postgresql.listen"),
             changes_repository: has_repository && (!is_member || keys.iter().any(locates_repository)),
@@ -156,7 +156,7 @@ impl<'a> Installation<'a> {
         let repository = manifest.repository.as_ref().and_then(|repository| repository.directory());
         if let Some(path) = repository.filter(|_| self.report.changes_repository) {
             verify_mounts(&[path.into()])?;
-            // Nothing has marked a new repository yet.
+            // A new repository has no marker file yet.
             if !manifest.is_new_repository {
                 repository::ensure_shared(manifest, &self.service.user).await?;
             }
@@ -170,8 +170,8 @@ impl<'a> Installation<'a> {
             verify::configuration(self.staged.path(), self.bundle.kind(), &self.service.user).await?;
         }
         if changes_backups {
-            let own = Vec::from_iter(pgbackrest::layers().iter().filter_map(|layer| self.outcome.files.get(layer)));
-            repository::ensure_valid(&self.service.user, self.staged.path(), &own).await?;
+            let custom_layers = Vec::from_iter(pgbackrest::layers().iter().filter_map(|layer| self.outcome.files.get(layer)));
+            repository::ensure_valid(&self.service.user, self.staged.path(), &custom_layers).await?;
         }
         Ok(())
     }
@@ -205,7 +205,7 @@ impl<'a> Installation<'a> {
         Ok(())
     }
 
-    /// A new member starts empty. Only data that are known to be a former member's are moved out of its way.
+    /// Finds the data that must be moved aside, because a new member starts empty. Fails unless it is known to belong to a former member.
     fn find_leftovers(&mut self) -> Result<()> {
         let adopted = self.bundle.manifest.adopted.as_ref().map(|server| Path::new(&server.data_dir));
         if let Some(data_dir) = adopted {
@@ -227,7 +227,7 @@ impl<'a> Installation<'a> {
         Ok(())
     }
 
-    /// The directories of the member's data.
+    /// Returns the member's Raft and PostgreSQL data directories.
     fn directories(&self) -> Vec<PathBuf> {
         ["/raft/data_dir", DATA_DIR].into_iter().filter_map(|pointer| verify::path_in(&self.outcome.settings, pointer)).collect()
     }
@@ -238,7 +238,8 @@ impl<'a> Installation<'a> {
         [listener("/postgresql/listen"), listener("/restapi/listen"), raft].into_iter().flatten()
     }
 
-    /// How the files come into effect, unless they are in effect already. A member on the same host may have replaced a shared file.
+    /// Returns the action that brings the files into effect, or `None` if they are in effect already. The baselines are compared too,
+    /// because another member on this host may have replaced a shared file.
     fn activation(&self) -> Option<Activation> {
         if self.report.is_new {
             return Some(Activation::Start);
@@ -276,7 +277,7 @@ impl<'a> Installation<'a> {
         }
     }
 
-    /// Marks a new repository, and verifies that this node can use it. It changes nothing else.
+    /// Creates the marker file of a new repository, and verifies that this node can use the repository. Changes nothing else.
     pub(super) async fn prepare_repository(&self) -> Result<()> {
         if !self.report.changes_repository {
             return Ok(());
@@ -287,12 +288,12 @@ impl<'a> Installation<'a> {
         repository::ensure_usable(manifest, user, self.staged.path(), has_data).await
     }
 
-    /// Makes the changes of the report. After an interruption, the next run finishes them.
+    /// Makes the changes that the report lists. After an interruption, the next run completes them.
     pub(super) async fn install(self) -> Result<Report> {
         if self.report.changes.is_empty() {
             return Ok(self.report);
         }
-        self.ensure_service_allows_it()?;
+        self.ensure_no_conflicting_service()?;
         self.prepare_repository().await?;
         if let Some((script, server)) = self.users_script.clone().zip(self.bundle.manifest.adopted.as_ref()) {
             servers::create_users(script, server, &self.service.user).await?;
@@ -309,7 +310,7 @@ impl<'a> Installation<'a> {
             Some(Activation::Reload) if !self.report.needs_restart => self.service.reload().await?,
             _ => {}
         }
-        let mut directory = installed();
+        let mut directory = install_directory();
         directory.write(&State::file(self.bundle.kind()), to_json(&self.final_state())?);
         directory.commit()?;
         Ok(self.report)
@@ -327,7 +328,7 @@ impl<'a> Installation<'a> {
         Ok(())
     }
 
-    fn ensure_service_allows_it(&self) -> Result<()> {
+    fn ensure_no_conflicting_service(&self) -> Result<()> {
         let unit = service::units(self.bundle.kind())[0];
         if self.occupant == Occupant::FormerMember && self.service.is_running {
             bail!("a former member still runs here\n\nhint: `quorate deploy` stops it safely, and `quorate deploy --print` shows how");
@@ -340,7 +341,7 @@ impl<'a> Installation<'a> {
         Ok(())
     }
 
-    /// Until the service has the new files, the state accepts both versions of each as unedited.
+    /// Writes the files. Until the service has loaded them, the state file accepts both the old and the new version of each as unedited.
     fn write_files(&self) -> Result<()> {
         let mut state = State { unfinished: self.activation(), ..self.final_state() };
         for (name, former) in &self.outcome.former_baselines {
@@ -348,12 +349,12 @@ impl<'a> Installation<'a> {
             let missing = Vec::from_iter(former.iter().filter(|version| !versions.contains(version)).cloned());
             versions.extend(missing);
         }
-        let mut directory = installed().owned_by(self.service.user.clone());
+        let mut directory = install_directory().owned_by(self.service.user.clone());
         directory.write_first(&State::file(self.bundle.kind()), to_json(&state)?);
         for name in self.present.keys().filter(|name| !self.outcome.files.contains_key(*name)) {
             directory.remove(name);
         }
-        // The agent may write its member file at any time.
+        // Only changed files are written, because the agent may write its member file at any time.
         for (name, content) in self.outcome.files.iter().filter(|(name, content)| self.present.get(*name) != Some(content)) {
             directory.write(name, content.clone());
         }

@@ -1,7 +1,7 @@
 //! `quorate apply`: installs one member's files on this host.
 //!
 //! ```text
-//!   member's directory, /etc/quorate ─► whose host? ─► new files ─► verify ─► write ─► start or reload
+//!   member's directory, /etc/quorate ─► identify installed member ─► new files ─► verify ─► write ─► start or reload
 //! ```
 
 pub(super) mod command;
@@ -35,8 +35,8 @@ use crate::cli::cluster::Kind;
 use crate::cli::directory::absolute;
 use crate::control::session::Wait;
 
-/// How long a run waits for an earlier one, which may be finishing its last request.
-const LOCK_WAIT: Duration = Duration::from_secs(5);
+/// How long a run waits for the lock. An earlier run may be finishing its last request.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {
@@ -64,7 +64,7 @@ pub(super) async fn run(options: &Options) -> Result<()> {
     Ok(std::io::stdout().write_all(summary(&bundle, &report, options.dry_run).as_bytes())?)
 }
 
-/// Its first word tells scripts whether anything has changed.
+/// Formats the report. Scripts can check the first word to learn whether anything has changed.
 fn summary(bundle: &Bundle, report: &Report, is_dry_run: bool) -> String {
     let name = &bundle.manifest.member.name;
     let units = units(bundle.kind()).join(" ");
@@ -83,19 +83,20 @@ fn summary(bundle: &Bundle, report: &Report, is_dry_run: bool) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Excludes other runs for a member of this kind on this host.
+/// Acquires the lock that excludes other runs for a member of this kind on this host.
 async fn lock(kind: Kind) -> Result<File> {
     ensure!(Uid::effective().is_root(), "only root can install a member\n\nhint: use sudo");
     let path = format!("/run/quorate-apply-{kind}.lock");
     let file = File::options().append(true).create(true).mode(0o600).open(&path).with_context(|| format!("cannot open {path}"))?;
-    let wait = Wait::new(LOCK_WAIT);
+    let wait = Wait::new(LOCK_TIMEOUT);
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::Error(error)) => return Err(error).with_context(|| format!("cannot lock {path}")),
             Err(TryLockError::WouldBlock) => {}
         }
-        let is_busy = |_| anyhow!("another `quorate deploy` or `quorate apply` is working on this host\n\nhint: wait until it has ended");
-        wait.again("").await.map_err(is_busy)?;
+        let busy_error =
+            |_| anyhow!("another `quorate deploy` or `quorate apply` is working on this host\n\nhint: wait until it has ended");
+        wait.again("").await.map_err(busy_error)?;
     }
 }

@@ -1,4 +1,4 @@
-//! Decides whose host this is. Pure.
+//! Identifies the member that is installed on this host. No I/O.
 
 use anyhow::{Result, bail, ensure};
 use rustls::pki_types::CertificateDer;
@@ -10,7 +10,7 @@ use crate::cli::bundle::{Bundle, Files};
 use crate::cli::cluster::{CA_CERT, Identity, Kind};
 use crate::cli::init::render::INSTALLED;
 
-/// Whose files a host has.
+/// The member whose files are installed on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Occupant {
     Vacant,
@@ -19,15 +19,15 @@ pub(super) enum Occupant {
     FormerMember,
 }
 
-/// Refuses the host of another cluster or member, and a description that is older than the host's.
+/// Identifies the installed member. Fails if the host belongs to another cluster or member, or has a newer revision than `bundle`.
 pub(super) fn identify(bundle: &Bundle, state: Option<&State>, present: &Files) -> Result<Occupant> {
     let (manifest, kind) = (&bundle.manifest, bundle.kind());
     let is_installed = present.contains_key(&kind.configuration());
     let is_descendant = state.is_some_and(|state| manifest.revisions.contains(&state.revision));
-    let own_ca = bundle.files.get(&kind.copy_of(CA_CERT)).map_or("", String::as_str);
+    let cluster_ca = bundle.files.get(&kind.copy_of(CA_CERT)).map_or("", String::as_str);
     let is_empty = !is_installed && !present.contains_key(&kind.copy_of(CA_CERT));
     ensure!(
-        is_descendant || is_empty || trusts(present, kind, own_ca),
+        is_descendant || is_empty || trusts(present, kind, cluster_ca),
         "{INSTALLED} has the files of another cluster, or of another directory for a cluster of this name\n\n\
          hint: use the directory that created that cluster; if it is lost, see \"Lost directory\" in the manual. \
          Only if that cluster is gone for good, stop its service and move {INSTALLED} away"
@@ -58,7 +58,7 @@ pub(super) fn identify(bundle: &Bundle, state: Option<&State>, present: &Files) 
     )
 }
 
-/// Whether the host has the files of `member`, whose cluster has this `ca`.
+/// Whether the host has the files of `member`. `ca` is the CA certificate of that member's cluster.
 pub(super) fn has_member(member: &Identity, ca: &str, state: Option<&State>, present: &Files) -> Result<bool> {
     if !present.contains_key(&member.kind.configuration()) || !trusts(present, member.kind, ca) {
         return Ok(false);
@@ -69,21 +69,22 @@ pub(super) fn has_member(member: &Identity, ca: &str, state: Option<&State>, pre
     }
 }
 
-/// The member whose files an earlier version or the user has installed. Only a node's file has a name.
+/// Identifies a member without a state file, which an earlier version or the user installed. Only a node's configuration contains
+/// the member's name.
 fn unrecorded_member(present: &Files, expected: &Identity, former_members: &[Identity]) -> Result<Identity> {
     let (kind, file) = (expected.kind, expected.kind.configuration());
     let settings = Syntax::Yaml.parse(present.get(&file).map_or("", String::as_str), &format!("{INSTALLED}/{file}"))?;
     let name = (kind == Kind::Node).then(|| ha_engine::settings::values::text(&settings["name"]));
-    let fits = |member: &Identity| member.kind == kind && name.as_ref().is_none_or(|name| *name == member.name);
-    let former = former_members.iter().find(|former| former.id.is_empty() && fits(former));
+    let is_match = |member: &Identity| member.kind == kind && name.as_ref().is_none_or(|name| *name == member.name);
+    let former = former_members.iter().find(|former| former.id.is_empty() && is_match(former));
     match former {
-        Some(former) if !expected.id.is_empty() || !fits(expected) => Ok(former.clone()),
-        _ if fits(expected) => Ok(expected.clone()),
+        Some(former) if !expected.id.is_empty() || !is_match(expected) => Ok(former.clone()),
+        _ if is_match(expected) => Ok(expected.clone()),
         _ => Ok(Identity { kind, name: name.unwrap_or_default(), id: String::new() }),
     }
 }
 
-/// Whether the host's CA file has a certificate of `ca`.
+/// Whether the host's CA file contains one of the certificates in `ca`.
 fn trusts(present: &Files, kind: Kind, ca: &str) -> bool {
     let certificates = |text: &str| Vec::from_iter(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
     let trusted = certificates(present.get(&kind.copy_of(CA_CERT)).map_or("", String::as_str));

@@ -20,10 +20,10 @@ use crate::cli::init::render::INSTALLED;
 const FILE: &str = "pgbouncer.ini";
 const PACKAGED_FILE: &str = "/etc/pgbouncer/pgbouncer.ini";
 const PREPARED_STATEMENTS: &str = "max_prepared_statements";
-/// Each client and each server connection is an open file, and the usual limit is 1,024.
+/// The required limit of open files. Each client and server connection needs one, and the usual limit is 1,024.
 const FILE_LIMIT: u64 = 65_536;
 
-/// `bundle` with the settings that this host's PgBouncer supports.
+/// Returns `bundle` with its settings adapted to this host's PgBouncer version.
 pub(super) async fn adapt(bundle: &Bundle) -> Result<Cow<'_, Bundle>> {
     let Some(text) = bundle.files.get(FILE).filter(|_| bundle.kind() == Kind::Router) else { return Ok(Cow::Borrowed(bundle)) };
     let mut adapted = bundle.clone();
@@ -31,15 +31,15 @@ pub(super) async fn adapt(bundle: &Bundle) -> Result<Cow<'_, Bundle>> {
     Ok(Cow::Owned(adapted))
 }
 
-/// What the unit's program prints for `--version`; empty if it is a wrapper that does not say.
+/// Returns the `--version` output of the unit's program, or an empty string if the unit runs a wrapper.
 async fn version_output() -> Result<String> {
-    let shown = systemctl(&["show", "--property=ExecStart"], &[PGBOUNCER]).run().await?;
-    let program = shown.split_once("path=").and_then(|(_, rest)| rest.split(" ;").next());
+    let properties = systemctl(&["show", "--property=ExecStart"], &[PGBOUNCER]).run().await?;
+    let program = properties.split_once("path=").and_then(|(_, rest)| rest.split(" ;").next());
     let Some(program) = program.filter(|program| Path::new(program).ends_with(PGBOUNCER)) else { return Ok(String::new()) };
     Ok(Command::new(program).args(["--version"]).finish().await?.stdout)
 }
 
-/// Turns on prepared statements, which versions 1.21 to 1.23 have off by default. Earlier ones do not start with that setting.
+/// Enables prepared statements, which versions 1.21 to 1.23 disable by default. Earlier versions fail to start with that setting.
 pub(super) fn for_version(text: &str, version_output: &str) -> Result<String> {
     let version = version_output.strip_prefix("PgBouncer ").unwrap_or_default();
     let version = Vec::from_iter(version.split(|letter: char| !letter.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok()));
@@ -52,11 +52,11 @@ pub(super) fn for_version(text: &str, version_output: &str) -> Result<String> {
     Ok(Syntax::Ini.write(&settings))
 }
 
-/// Raises the limit of open files for the unit's next start. A drop-in of the user's still overrides it.
+/// Raises the limit of open files for the unit's next start. The user's drop-in files still override it.
 pub(super) async fn raise_file_limit_of_unit() -> Result<()> {
-    let shown = systemctl(&["show", "--property=LimitNOFILESoft"], &[PGBOUNCER]).run().await?;
-    // `infinity` is no number.
-    let is_low = property(&shown, "LimitNOFILESoft").parse().is_ok_and(|limit: u64| limit < FILE_LIMIT);
+    let properties = systemctl(&["show", "--property=LimitNOFILESoft"], &[PGBOUNCER]).run().await?;
+    // `infinity` does not parse as a number, so it does not count as low.
+    let is_low = property(&properties, "LimitNOFILESoft").parse().is_ok_and(|limit: u64| limit < FILE_LIMIT);
     if !is_low {
         return Ok(());
     }
@@ -64,16 +64,16 @@ pub(super) async fn raise_file_limit_of_unit() -> Result<()> {
     systemctl(&["daemon-reload"], &[]).run().await.map(drop)
 }
 
-/// Raises it for the unit's present process, which a reload keeps.
+/// Raises the limit of open files for the unit's running process, because a reload does not replace that process.
 pub(super) async fn raise_file_limit_in_place(user: &User) -> Result<()> {
-    let shown = systemctl(&["show", "--property=MainPID"], &[PGBOUNCER]).run().await?;
-    let Ok(pid @ 1..) = property(&shown, "MainPID").parse() else { return Ok(()) };
+    let properties = systemctl(&["show", "--property=MainPID"], &[PGBOUNCER]).run().await?;
+    let Ok(pid @ 1..) = property(&properties, "MainPID").parse() else { return Ok(()) };
     raise_file_limit_of(pid, user).await.map_err(|error| anyhow!("{error:#}\n\nhint: run `systemctl restart {PGBOUNCER}` on that host"))
 }
 
 /// Raises the soft limit of one of `user`'s processes as far as its hard limit allows.
 pub(in crate::cli) async fn raise_file_limit_of(pid: u32, user: &User) -> Result<()> {
-    // The process may have ended.
+    // The process may have exited.
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap_or_default();
     let [soft, hard] = Vec::from_iter(line.split_whitespace().map_while(|limit| limit.parse::<u64>().ok()))[..] else { return Ok(()) };
@@ -89,7 +89,7 @@ fn is_linked() -> bool {
     fs::read_link(PACKAGED_FILE).is_ok_and(|target| target == Path::new(INSTALLED).join(FILE))
 }
 
-/// Refuses to take over a PgBouncer that serves databases. The package's sample file has none.
+/// Fails if the installed PgBouncer already serves databases. The package's sample file configures none.
 pub(super) fn ensure_unused() -> Result<()> {
     if is_linked() || !Path::new(PACKAGED_FILE).exists() {
         return Ok(());

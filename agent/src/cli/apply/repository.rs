@@ -1,4 +1,4 @@
-//! Verifies that a node can use the backup repository, before its server depends on that.
+//! Verifies that a node can use the backup repository, before its server depends on the repository.
 
 use std::path::Path;
 
@@ -16,24 +16,26 @@ pub(in crate::cli) fn ensure_pgbackrest() -> Result<()> {
     Ok(())
 }
 
-/// Runs pgBackRest as an agent with the files in `staged` would. Only `user` reads them, because that user can edit them.
+/// Runs pgBackRest as an agent would with the files in `staged`. Runs as `user` and not as root, because `user` can edit those files.
 async fn try_pgbackrest(user: &User, staged: &Path, arguments: &[&str]) -> Result<Finished> {
     let program = Command::as_user(user, &std::env::current_exe()?.to_string_lossy());
     program.args([WRAPPER, "try"]).args([staged.join(Kind::Node.configuration())]).args(arguments).finish().await
 }
 
-/// Has pgBackRest read the options in `staged`. It only warns of a misspelled option, so that counts if one of the `own` files has it.
-pub(super) async fn ensure_valid(user: &User, staged: &Path, own: &[&String]) -> Result<()> {
+/// Fails if pgBackRest rejects the options in `staged`. pgBackRest only warns about a misspelled option, so that warning counts as an
+/// error if the option occurs in one of the `custom_files`.
+pub(super) async fn ensure_valid(user: &User, staged: &Path, custom_files: &[&String]) -> Result<()> {
     let finished = try_pgbackrest(user, staged, &["help", "backup"]).await?;
-    let names_own_option = |line: &str| line.split('\'').nth(1).is_some_and(|option| own.iter().any(|text| text.contains(option)));
-    let is_problem = |line: &&str| line.starts_with("ERROR") || (line.contains("invalid option") && names_own_option(line));
+    let names_custom_option =
+        |line: &str| line.split('\'').nth(1).is_some_and(|option| custom_files.iter().any(|text| text.contains(option)));
+    let is_problem = |line: &&str| line.starts_with("ERROR") || (line.contains("invalid option") && names_custom_option(line));
     if let Some(problem) = finished.stderr.lines().chain(finished.stdout.lines()).find(is_problem) {
         bail!("pgBackRest rejects {CONFIGURATION}: {problem}\n\nhint: correct your own settings for that file");
     }
     Ok(())
 }
 
-/// Refuses a directory that the other nodes do not see. One node leaves a marker in a new repository, and the others must find it.
+/// Fails unless all nodes share the repository directory. One node creates a marker file in a new repository, which the others must find.
 pub(in crate::cli) async fn ensure_shared(manifest: &Manifest, user: &User) -> Result<()> {
     let Some(path) = manifest.repository.as_ref().and_then(|repository| repository.directory()) else { return Ok(()) };
     let (marker, stanza) = (format!("{path}/{}.shared", manifest.cluster), format!("{path}/backup/{}", manifest.cluster));
@@ -54,12 +56,12 @@ pub(in crate::cli) async fn ensure_shared(manifest: &Manifest, user: &User) -> R
     Ok(())
 }
 
-/// Has pgBackRest use the files in `staged`. A node with data also creates the stanza.
+/// Fails unless pgBackRest can access the repository with the files in `staged`. A node with data also creates the stanza.
 pub(in crate::cli) async fn ensure_usable(manifest: &Manifest, user: &User, staged: &Path, has_data: bool) -> Result<()> {
     let Some(repository) = &manifest.repository else { return Ok(()) };
     let action = if has_data { &["--no-online", "stanza-create"][..] } else { &["repo-ls"] };
     let finished = try_pgbackrest(user, staged, action).await?;
-    // The later lines quote the request, with the ID of the key.
+    // Report only the first error line. The later lines quote the request, which includes the access key ID.
     let error = finished
         .stderr
         .lines()

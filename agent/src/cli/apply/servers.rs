@@ -1,4 +1,4 @@
-//! The PostgreSQL servers that a host runs before it becomes a node: the empty one of Debian's package, or one that is adopted.
+//! PostgreSQL servers that run on a host before it becomes a node: the empty server of Debian's package, or a server to adopt.
 
 use std::fs;
 use std::path::Path;
@@ -14,9 +14,9 @@ use crate::cli::init::adopt;
 
 /// The first object ID that `initdb` does not use.
 const FIRST_USER_OID: u32 = 16_384;
-/// `template0`, `template1` and `postgres`.
+/// The number of databases that `initdb` creates: `template0`, `template1` and `postgres`.
 const INITIAL_DATABASES: usize = 3;
-const AGENT: &str = "quorate_superuser";
+const AGENT_ROLE: &str = "quorate_superuser";
 
 /// A server that Debian's tools manage.
 pub(super) struct Packaged {
@@ -25,17 +25,17 @@ pub(super) struct Packaged {
     is_running: bool,
 }
 
-/// The packaged servers that must stop, because they have the node's `port`. Refuses one with data, unless it is being adopted.
+/// Returns the packaged servers that must stop because they use the node's `port`. Fails if one has data and is not being adopted.
 pub(super) async fn in_the_way(port: u16, adopted: Option<&Adopted>) -> Result<Vec<Packaged>> {
     if !is_installed("pg_lsclusters") {
         return Ok(Vec::new());
     }
     let mut servers = Vec::new();
     for line in Command::new("pg_lsclusters").args(["--no-header"]).run().await?.lines() {
-        let [version, name, own_port, status, _owner, data_dir, ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
+        let [version, name, server_port, status, _owner, data_dir, ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
         let server = Packaged { version: version.to_owned(), name: name.to_owned(), is_running: status.starts_with("online") };
         let starts_at_boot = fs::read_to_string(server.start_conf()).is_ok_and(|text| text.lines().any(|line| line.trim() == "auto"));
-        if own_port != port.to_string() || !(server.is_running || starts_at_boot) {
+        if server_port != port.to_string() || !(server.is_running || starts_at_boot) {
             continue;
         }
         ensure!(
@@ -49,16 +49,18 @@ pub(super) async fn in_the_way(port: u16, adopted: Option<&Adopted>) -> Result<V
     Ok(servers)
 }
 
-/// Whether `data_dir` has no database or table beyond those of `initdb`. In doubt, it has.
+/// Whether `data_dir` has only the databases and tables that `initdb` creates. Returns `false` if it cannot be read.
 pub(super) fn is_unused(data_dir: &Path) -> bool {
-    let numbered = |directory: &Path| {
+    let numeric_entries = |directory: &Path| {
         let entries = fs::read_dir(directory).ok()?.flatten();
         Some(Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())))
     };
     let base = data_dir.join("base");
-    let is_empty = |oid: &u32| numbered(&base.join(oid.to_string())).is_some_and(|files| files.iter().all(|file| *file < FIRST_USER_OID));
-    let has_only_initial_databases = numbered(&base).is_some_and(|oids| oids.len() == INITIAL_DATABASES && oids.iter().all(is_empty));
-    let has_no_tablespace = numbered(&data_dir.join("pg_tblspc")).is_some_and(|tablespaces| tablespaces.is_empty());
+    let is_empty =
+        |oid: &u32| numeric_entries(&base.join(oid.to_string())).is_some_and(|files| files.iter().all(|file| *file < FIRST_USER_OID));
+    let has_only_initial_databases =
+        numeric_entries(&base).is_some_and(|oids| oids.len() == INITIAL_DATABASES && oids.iter().all(is_empty));
+    let has_no_tablespace = numeric_entries(&data_dir.join("pg_tblspc")).is_some_and(|tablespaces| tablespaces.is_empty());
     has_only_initial_databases && has_no_tablespace && !data_dir.join("standby.signal").exists()
 }
 
@@ -71,7 +73,7 @@ impl Packaged {
         format!("stop the PostgreSQL server {}/{}, and keep it from starting at boot", self.version, self.name)
     }
 
-    /// Its data stay.
+    /// Stops the server and disables its start at boot. Keeps its data.
     pub(super) async fn stop(&self) -> Result<()> {
         fs::write(self.start_conf(), "manual\n")?;
         if self.is_running {
@@ -85,7 +87,7 @@ impl Packaged {
     }
 }
 
-/// Stops the unit of an adopted server on RHEL. Debian's `postgresql` unit would stop the host's other servers too.
+/// Disables and stops the unit of an adopted server on RHEL. Debian's `postgresql` unit is left alone: it controls the other servers too.
 pub(super) async fn release_adopted(server: &Adopted) -> Result<()> {
     let version = server.bin_dir.strip_prefix("/usr/pgsql").and_then(|rest| rest.split('/').next()).unwrap_or_default();
     let unit = format!("postgresql{version}");
@@ -97,22 +99,22 @@ pub(super) async fn release_adopted(server: &Adopted) -> Result<()> {
     Ok(())
 }
 
-/// The script that gives the adopted server the agent's users, or `None` if the user has run it already.
+/// Returns the script that creates the agent's users on the adopted server, or `None` if the user has already run it.
 pub(in crate::cli) async fn users_script(bundle: &Bundle, server: &Adopted, user: &User) -> Result<Option<String>> {
     let Some(script) = bundle.files.get(adopt::SCRIPT) else { return Ok(None) };
-    let count = format!("SELECT count(*) FROM pg_roles WHERE rolname = '{AGENT}'");
-    let refusal = match psql(server, user).input(count.clone()).run().await {
+    let count = format!("SELECT count(*) FROM pg_roles WHERE rolname = '{AGENT_ROLE}'");
+    let login_error = match psql(server, user).input(count.clone()).run().await {
         Ok(count) if count == "0" => return Ok(Some(script.clone())),
         // An earlier attempt may have set other passwords.
         Ok(_) => return Ok(Some(script.replace("CREATE ROLE", "ALTER ROLE"))),
-        Err(refusal) => refusal,
+        Err(login_error) => login_error,
     };
     let password = bundle.files.get("superuser.password").map_or("", |password| password.trim());
-    let as_agent = || psql(server, user).args(["-U", AGENT]).env("PGPASSWORD", password).input(count.clone());
+    let as_agent = || psql(server, user).args(["-U", AGENT_ROLE]).env("PGPASSWORD", password).input(count.clone());
     if as_agent().run().await.is_ok() || as_agent().args(["-h", "localhost"]).run().await.is_ok() {
         return Ok(None);
     }
-    bail!("cannot log in to the server to adopt: {refusal:#}\n\nhint: start it, or run {} there as a superuser", adopt::SCRIPT)
+    bail!("cannot log in to the server to adopt: {login_error:#}\n\nhint: start it, or run {} there as a superuser", adopt::SCRIPT)
 }
 
 pub(in crate::cli) async fn create_users(script: String, server: &Adopted, user: &User) -> Result<()> {

@@ -11,7 +11,7 @@ use crate::cli::cluster::Kind;
 
 pub(super) const PGBOUNCER: &str = "pgbouncer";
 
-/// The units of a member, in the order in which they start.
+/// Returns the units of a member, in start order.
 pub(in crate::cli) fn units(kind: Kind) -> &'static [&'static str] {
     match kind {
         Kind::Node => &["quorate"],
@@ -24,10 +24,10 @@ pub(in crate::cli) fn units(kind: Kind) -> &'static [&'static str] {
 pub(super) struct Service {
     kind: Kind,
     pub(super) user: User,
-    /// Whether it runs or is being started.
+    /// Whether the member's main unit is running or starting.
     pub(super) is_running: bool,
     pub(super) is_enabled: bool,
-    /// Changes whenever the unit that listens starts.
+    /// The systemd invocation ID of the unit that accepts connections. It changes with each start.
     pub(super) invocation: String,
     main_pid: String,
     active_units: Vec<&'static str>,
@@ -35,7 +35,7 @@ pub(super) struct Service {
 
 impl Service {
     pub(super) async fn observe(kind: Kind) -> Result<Self> {
-        let mut shown = Vec::new();
+        let mut outputs = Vec::new();
         for unit in units(kind) {
             let properties = "--property=LoadState,ActiveState,UnitFileState,User,MainPID,InvocationID";
             let text = systemctl(&["show", properties], &[unit]).run().await.context("this host needs systemd")?;
@@ -44,32 +44,32 @@ impl Service {
                 property(&text, "LoadState") == "loaded",
                 "the systemd unit {unit} is missing or masked\n\nhint: install {package} package, or unmask the unit"
             );
-            shown.push((*unit, text));
+            outputs.push((*unit, text));
         }
-        let (own, listener) = (&shown[0].1, &shown[shown.len() - 1].1);
-        let name = Some(property(own, "User")).filter(|name| !name.is_empty()).unwrap_or("root");
+        let (main_unit, listener) = (&outputs[0].1, &outputs[outputs.len() - 1].1);
+        let name = Some(property(main_unit, "User")).filter(|name| !name.is_empty()).unwrap_or("root");
         let package = if kind == Kind::Witness { "run `systemd-sysusers`" } else { "install PostgreSQL's package" };
         let user = User::from_name(name)?.with_context(|| format!("the user {name} does not exist\n\nhint: {package}"))?;
-        let active = shown.iter().filter(|(_, text)| ["active", "reloading"].contains(&property(text, "ActiveState")));
+        let active = outputs.iter().filter(|(_, text)| ["active", "reloading"].contains(&property(text, "ActiveState")));
         Ok(Self {
             kind,
             user,
-            is_running: !["inactive", "failed"].contains(&property(own, "ActiveState")),
-            is_enabled: property(own, "UnitFileState") == "enabled",
+            is_running: !["inactive", "failed"].contains(&property(main_unit, "ActiveState")),
+            is_enabled: property(main_unit, "UnitFileState") == "enabled",
             invocation: property(listener, "InvocationID").to_owned(),
-            main_pid: property(own, "MainPID").to_owned(),
+            main_pid: property(main_unit, "MainPID").to_owned(),
             active_units: active.map(|(unit, _)| *unit).collect(),
         })
     }
 
-    /// Whether the running program predates `quorate.include`. It would lose the own settings at its next reload.
+    /// Whether the running program predates `quorate.include`, and so would lose the custom settings at its next reload.
     pub(super) async fn is_outdated(&self) -> bool {
         let running = format!("/proc/{}/exe", self.main_pid);
         let file = |path: &str| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         if file(&running).is_none_or(|running| Some(running) == file("/proc/self/exe")) {
             return false;
         }
-        // That command came with the last of those settings.
+        // `discard-wal` was released together with the newest of the required settings, so it identifies a recent program.
         !Command::as_user(&self.user, &running).args(["--help"]).run().await.is_ok_and(|help| help.contains("discard-wal"))
     }
 
@@ -81,26 +81,26 @@ impl Service {
             install_drop_in(units[0], "mounts.conf", format!("[Unit]\nRequiresMountsFor={paths}\n")).await?;
         }
         systemctl(&["enable"], units).run().await?;
-        self.run_in_turn("start", &units[..1]).await?;
+        self.run_for_each("start", &units[..1]).await?;
         // The package has started PgBouncer with its sample configuration.
-        self.run_in_turn("restart", &units[1..]).await
+        self.run_for_each("restart", &units[1..]).await
     }
 
     pub(super) async fn reload(&self) -> Result<()> {
-        // The package's PgBouncer may run beside a stopped router.
-        if self.is_running { self.run_in_turn("reload", &self.active_units).await } else { Ok(()) }
+        // The package's PgBouncer may be running although the router is stopped.
+        if self.is_running { self.run_for_each("reload", &self.active_units).await } else { Ok(()) }
     }
 
     pub(super) async fn restart(&self) -> Result<()> {
-        self.run_in_turn("restart", units(self.kind)).await
+        self.run_for_each("restart", units(self.kind)).await
     }
 
-    /// Stops the member, also for later boots.
+    /// Stops the member, and disables its start at boot.
     pub(super) async fn disable(&self) -> Result<()> {
         systemctl(&["disable", "--now"], units(self.kind)).without_limit().run().await.map(drop)
     }
 
-    async fn run_in_turn(&self, action: &str, units: &[&str]) -> Result<()> {
+    async fn run_for_each(&self, action: &str, units: &[&str]) -> Result<()> {
         for unit in units {
             let outcome = systemctl(&[action], &[unit]).without_limit().run().await;
             outcome.map_err(|error| anyhow::anyhow!("{error:#}\n\nhint: `journalctl -u {unit}` on that host shows the cause"))?;
@@ -118,11 +118,11 @@ pub(super) async fn install_drop_in(unit: &str, name: &str, content: String) -> 
     Command::new("install").args(["-D", "-m", "644", "/dev/stdin", &file]).input(content).run().await.map(drop)
 }
 
-pub(super) fn property<'a>(shown: &'a str, name: &str) -> &'a str {
-    shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+pub(super) fn property<'a>(properties: &'a str, name: &str) -> &'a str {
+    properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
 }
 
-/// `path` as one word of a setting in a unit file.
+/// Escapes and quotes `path` as one item of a setting in a unit file.
 pub(super) fn unit_word(path: &str) -> String {
     let word = path.replace('%', "%%");
     if word.contains([' ', '"', '\'', '\\']) { format!("\"{}\"", word.replace('\\', r"\\").replace('"', "\\\"")) } else { word }

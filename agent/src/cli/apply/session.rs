@@ -1,6 +1,6 @@
-//! `quorate apply --session`: serves the requests of one `quorate deploy`, and holds the host's lock meanwhile.
+//! `quorate apply --session`: serves the requests of one `quorate deploy`, and holds the host's lock until the session ends.
 //!
-//! Each request and response is one line of JSON. Secrets thus travel in no argument and no temporary file.
+//! Each request and response is one line of JSON, so secrets never appear in a command line or a temporary file.
 
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::time::Duration;
@@ -16,31 +16,31 @@ use crate::cli::cluster::{Identity, Kind};
 
 /// The version of the requests and responses.
 pub(in crate::cli) const PROTOCOL: u32 = 2;
-/// Begins each response. Login scripts and `sudo` may print other lines.
+/// The prefix of each response. Login scripts and `sudo` may print other lines.
 pub(in crate::cli) const MARK: &str = "quorate-session: ";
 /// How often `deploy` sends an empty line.
 pub(in crate::cli) const HEARTBEAT: Duration = Duration::from_secs(10);
-/// After this much silence the administrator's machine counts as gone, and the lock is released.
-const SILENCE: Duration = Duration::from_secs(120);
-/// The longest request, in bytes.
+/// The time without input after which the session assumes that `deploy` has disconnected, and releases the lock.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum size of a request, in bytes.
 const MAX_REQUEST: u64 = 64 << 20;
 
 #[derive(Deserialize, Serialize)]
 pub(in crate::cli) enum Request {
-    /// Like `apply --dry-run`.
+    /// Reports the changes without making them, like `apply --dry-run`.
     Inspect(Bundle),
     PrepareRepository(Bundle),
     Apply(Bundle),
-    /// Whether this member runs here, or would after a boot.
+    /// Checks whether the member is running on this host, or would start at boot.
     Find(Resident),
-    /// The host's own retention, if it has the backup scripts of an earlier version.
+    /// Reads the backup retention configured on the host, if it has the backup scripts of an earlier version.
     Retention,
     Restart(Resident),
-    /// Stops the member for good. Its files and data stay.
+    /// Stops the member permanently. Keeps its files and data.
     Retire(Resident),
 }
 
-/// A member, and the CA of its cluster.
+/// A member, and the CA certificate of its cluster.
 #[derive(Deserialize, Serialize)]
 pub(in crate::cli) struct Resident {
     pub(in crate::cli) member: Identity,
@@ -67,11 +67,11 @@ pub(super) async fn serve(kind: Kind) -> Result<()> {
     };
     respond(&Response::Ready { protocol: PROTOCOL })?;
     let mut lines = read_lines();
-    while let Ok(Some(line)) = tokio::time::timeout(SILENCE, lines.recv()).await {
+    while let Ok(Some(line)) = tokio::time::timeout(IDLE_TIMEOUT, lines.recv()).await {
         if line.trim().is_empty() {
             continue;
         }
-        // The parser's message could quote a secret.
+        // The parser's error is dropped, because it could quote a secret.
         let request = serde_json::from_str(&line).ok().context("the request is invalid; install the same version of Quorate everywhere");
         let response = async { execute(request?).await }.await;
         respond(&response.unwrap_or_else(|error| Response::Failed(format!("{error:#}"))))?;
@@ -110,8 +110,8 @@ fn read_lines() -> mpsc::Receiver<String> {
         let mut input = std::io::stdin().lock();
         loop {
             let mut line = String::new();
-            let is_whole = input.by_ref().take(MAX_REQUEST).read_line(&mut line).is_ok() && line.ends_with('\n');
-            if !is_whole || sender.blocking_send(line).is_err() {
+            let is_complete = input.by_ref().take(MAX_REQUEST).read_line(&mut line).is_ok() && line.ends_with('\n');
+            if !is_complete || sender.blocking_send(line).is_err() {
                 return;
             }
         }

@@ -20,7 +20,7 @@ struct Host {
 }
 
 impl Host {
-    /// Returns the outcome, or the refusal.
+    /// Applies the files of `member` to this host. Returns the outcome, or the error message.
     fn apply(&mut self, out: &Path, member: &str) -> Result<(Occupant, files::Outcome), String> {
         let bundle = Bundle::read(out.join(member).to_str().unwrap()).unwrap();
         let occupant = occupant::identify(&bundle, self.state.as_ref(), &self.files).map_err(|error| error.to_string())?;
@@ -62,7 +62,7 @@ fn copy(directory: &Path) -> tempfile::TempDir {
 }
 
 #[tokio::test]
-async fn host_accepts_only_its_own_member_from_a_descendant() {
+async fn host_rejects_other_members_and_outdated_directories() {
     let (out, mut host) = installed(THREE).await;
     assert_eq!(host.apply(out.path(), "n1").unwrap().1.changes, [""; 0]);
     assert!(host.refusal(out.path(), "n2").contains("host of the node `n1`"));
@@ -86,15 +86,15 @@ async fn host_accepts_only_its_own_member_from_a_descendant() {
 }
 
 #[tokio::test]
-async fn own_files_and_the_member_file_are_never_written() {
+async fn local_layer_and_member_file_are_never_overwritten() {
     let (out, mut host) = installed(THREE).await;
-    let own =
+    let local_files =
         [("patroni.local.yml", "tags:   {a: 1}  # mine"), ("node.member", "{}")].map(|(name, text)| (name.to_owned(), text.to_owned()));
-    host.files.extend(own.clone());
+    host.files.extend(local_files.clone());
     write(out.path().join("settings/patroni.yml"), "tags: {a: 0, b: 0}");
     init(out.path(), "main --rotate-passwords --backup-repo /mnt/b").await.unwrap();
     let (_, outcome) = host.apply(out.path(), "n1").unwrap();
-    assert!(own.iter().all(|(name, text)| host.files[name] == *text));
+    assert!(local_files.iter().all(|(name, text)| host.files[name] == *text));
     assert_eq!(outcome.settings["tags"], json!({"a": 1, "b": 0}));
     let (changes, password) = (outcome.changes.join("\n"), host.files["raft.password"].trim());
     assert!(changes.contains("replace raft.password") && !changes.contains(password) && !host.files.contains_key("ca.key"), "{changes}");
@@ -109,7 +109,7 @@ async fn own_files_and_the_member_file_are_never_written() {
 }
 
 #[tokio::test]
-async fn backups_keep_a_hosts_settings_or_name_the_conflict() {
+async fn enabling_backups_keeps_edits_or_reports_conflict() {
     let (out, host) = installed(THREE).await;
     init(out.path(), "main --backup-repo /mnt/b").await.unwrap();
     let edited = |from: &str, to: &str| {
@@ -127,11 +127,12 @@ async fn backups_keep_a_hosts_settings_or_name_the_conflict() {
     assert_eq!(delayed.apply(out.path(), "n1").unwrap().1.changes, [""; 0]);
 }
 
+/// Edits in the `pgbackrest.conf` of an earlier version move to the local layer. An edited script is refused unless a setting runs it.
 #[tokio::test]
-async fn edits_in_an_installed_configuration_move_and_an_edited_script_is_refused() {
+async fn legacy_backup_edits_are_migrated_or_refused() {
     const INSTALLED: &str = "[global]\nrepo1-path=/mnt/b\nrepo1-retention-full-type=time\nrepo1-retention-full=7\n";
     let (out, mut host) = installed(&format!("{THREE} --backup-repo /mnt/b")).await;
-    assert_eq!(host.files["pgbackrest.conf"], "", "the agent writes it");
+    assert_eq!(host.files["pgbackrest.conf"], "", "the file is left for the agent to write");
     host.state.as_mut().unwrap().baselines.insert("pgbackrest.conf".to_owned(), vec![INSTALLED.to_owned()]);
     let edited = INSTALLED.replace("full=7", "full=30\nrepo1-cipher-pass=only-copy");
     host.files.insert("pgbackrest.conf".to_owned(), edited.clone());
@@ -149,7 +150,7 @@ async fn edits_in_an_installed_configuration_move_and_an_edited_script_is_refuse
 }
 
 #[tokio::test]
-async fn another_encryption_key_is_refused() {
+async fn different_encryption_key_is_refused() {
     let (out, mut host) = installed(&format!("{THREE} --backup-repo /mnt/b --encrypt")).await;
     assert_eq!(host.refusal(out.path(), "n1"), "");
     host.files.insert("backup.key".to_owned(), "only-copy".to_owned());
@@ -157,7 +158,7 @@ async fn another_encryption_key_is_refused() {
 }
 
 #[tokio::test]
-async fn renewal_replaces_any_certificate_of_the_hosts_key() {
+async fn renewal_replaces_custom_certificate_if_key_is_same() {
     let (out, mut host) = installed(THREE).await;
     host.files.insert("node.crt".to_owned(), "mine".to_owned());
     host.apply(out.path(), "n1").unwrap();
@@ -174,7 +175,7 @@ async fn renewal_replaces_any_certificate_of_the_hosts_key() {
 async fn finished_recovery_is_never_installed_again() {
     let (out, mut host) = installed(&format!("{THREE} --from-backup /mnt/backups")).await;
     host.apply(out.path(), "n1").unwrap();
-    assert!(host.files.contains_key(RECOVERY), "it has not finished");
+    assert!(host.files.contains_key(RECOVERY), "an unfinished recovery keeps its file");
     for record in ["{}", ""] {
         host.files.insert("node.member".to_owned(), record.to_owned());
         host.apply(out.path(), "n1").unwrap();
@@ -206,7 +207,7 @@ async fn lost_directory_is_rebuilt_from_the_hosts() {
 }
 
 #[test]
-fn only_a_server_without_own_tables_counts_as_unused() {
+fn only_server_without_user_data_counts_as_unused() {
     for (file, is_unused) in
         [("base/5/1259", true), ("base/5/16384", false), ("base/16390/1259", false), ("pg_tblspc/16400", false), ("standby.signal", false)]
     {
@@ -220,7 +221,7 @@ fn only_a_server_without_own_tables_counts_as_unused() {
 }
 
 #[test]
-fn only_an_unmounted_volume_above_the_path_is_refused() {
+fn only_paths_on_unmounted_volumes_are_refused() {
     let fstab = "# /dev/c /vol/old ext4\n/dev/a / ext4\n/dev/b /vol/my\\040data ext4\n/dev/c\t/vol/up ext4\n/dev/d none swap\n";
     let mounts = Mounts::parse("1 0 0:1 / / rw\n2 1 0:2 / /vol/up rw\n");
     for (path, is_accepted) in [("/vol/my data/n1", false), ("/vol/my database", true), ("/vol/up/n1", true), ("/vol/old/n1", true)] {
@@ -230,14 +231,14 @@ fn only_an_unmounted_volume_above_the_path_is_refused() {
 }
 
 #[test]
-fn prepared_statements_are_turned_on_only_where_they_exist() {
+fn prepared_statements_are_enabled_only_if_supported() {
     let generated = "%include /x.ini\n\n[pgbouncer]\npool_mode = transaction\n";
-    let own = format!("{generated}max_prepared_statements = 0\n");
+    let customized = format!("{generated}max_prepared_statements = 0\n");
     for (version, is_supported) in
         [("PgBouncer 1.18.0\nlibevent 2.1", false), ("PgBouncer 1.21.0", true), ("PgBouncer 2.0.0", true), ("", false)]
     {
         let enabled = "%include /x.ini\n\n[pgbouncer]\npool_mode=transaction\nmax_prepared_statements=200\n";
         assert_eq!(pgbouncer::for_version(generated, version).unwrap(), if is_supported { enabled } else { generated }, "{version}");
-        assert_eq!(pgbouncer::for_version(&own, version).unwrap(), own);
+        assert_eq!(pgbouncer::for_version(&customized, version).unwrap(), customized);
     }
 }

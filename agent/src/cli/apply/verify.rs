@@ -1,4 +1,4 @@
-//! Verifies that a host can run a member: programs, mounts, directories, addresses and the configuration. It changes nothing.
+//! Verifies that a host can run a member: programs, mounts, directories, addresses and the configuration. Changes nothing on the host.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,12 +19,12 @@ use crate::cli::init::render::INSTALLED;
 use crate::cli::programs::{OLDEST_POSTGRESQL, SERVER_PROGRAMS, is_executable, major_version};
 use crate::volumes::mounts::Mounts;
 
-/// The path in a setting such as `/postgresql/data_dir`.
+/// Returns the path in the setting at `pointer`, such as `/postgresql/data_dir`.
 pub(super) fn path_in(settings: &Value, pointer: &str) -> Option<PathBuf> {
     Some(Path::new(INSTALLED).join(settings.pointer(pointer)?.as_str()?))
 }
 
-/// The major version of PostgreSQL's programs.
+/// Verifies PostgreSQL's programs, and returns their major version.
 pub(super) async fn programs(settings: &Value, user: &User) -> Result<u32> {
     let bin_dir = path_in(settings, "/postgresql/bin_dir").unwrap_or_default();
     if let Some(missing) = SERVER_PROGRAMS.iter().find(|name| !is_executable(&bin_dir.join(name))) {
@@ -40,7 +40,7 @@ pub(super) async fn programs(settings: &Value, user: &User) -> Result<u32> {
     Ok(major)
 }
 
-/// The major version of the data, if there are any.
+/// Returns the major version of the data directory, if it has been initialized.
 pub(super) fn data_version(settings: &Value) -> Option<u32> {
     fs::read_to_string(path_in(settings, "/postgresql/data_dir")?.join("PG_VERSION")).ok()?.trim().parse().ok()
 }
@@ -49,7 +49,7 @@ pub(super) fn has_content(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != "lost+found"))
 }
 
-/// Refuses a path below a volume of `fstab` that is not mounted. The member would write to the disk below it.
+/// Fails if `path` is on a volume in `fstab` that is not mounted. The member would otherwise write to the underlying file system.
 pub(super) fn ensure_mounted(path: &Path, fstab: &str, mounts: &Mounts) -> Result<()> {
     let entries = fstab.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     for mount_point in entries.filter_map(|line| line.split_whitespace().nth(1)).map(|field| field.replace(r"\040", " ")) {
@@ -63,14 +63,14 @@ pub(super) fn ensure_mounted(path: &Path, fstab: &str, mounts: &Mounts) -> Resul
     Ok(())
 }
 
-/// The first address in a setting such as `/restapi/listen`. A host name counts as all addresses.
+/// Returns the first address in a setting such as `/restapi/listen`. A host name is treated as the wildcard address.
 pub(super) fn listener(settings: &Value, pointer: &str) -> Option<(IpAddr, u16)> {
     let (hosts, port) = settings.pointer(pointer)?.as_str()?.rsplit_once(':')?;
     let address = hosts.split(',').next()?.trim_matches(['[', ']']).parse::<IpAddr>().ok().filter(|address| !address.is_unspecified());
     Some((address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port.parse().ok()?))
 }
 
-/// Refuses an address that this host lacks, and a port that is in use unless `may_be_in_use`.
+/// Fails if this host does not have the address, or if the port is in use and `may_be_in_use` is false.
 pub(super) fn ensure_can_listen((address, port): (IpAddr, u16), may_be_in_use: bool) -> Result<()> {
     match TcpListener::bind((address, port)).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrNotAvailable) => {
@@ -85,13 +85,13 @@ pub(super) fn ensure_can_listen((address, port): (IpAddr, u16), may_be_in_use: b
     }
 }
 
-/// A temporary directory that looks like `/etc/quorate` after `present` has become `files`.
+/// Creates a temporary directory with the content that `/etc/quorate` will have once `files` replace `present`.
 pub(super) fn stage(present: &Files, files: &Files, user: &User) -> Result<TempDir> {
     let staged = tempfile::Builder::new().prefix("quorate-apply-").tempdir_in("/run")?;
     fs::set_permissions(&staged, fs::Permissions::from_mode(0o755))?;
     let mut directory = Directory::unlocked(staged.path().to_owned()).owned_by(user.clone());
     let changed = Files::from_iter(files.clone().into_iter().filter(|(name, content)| present.get(name) != Some(content)));
-    // The links show whether the user can read the files that stay.
+    // Unchanged files are linked and not copied, so validation shows whether the service's user can read the originals.
     for entry in fs::read_dir(INSTALLED).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_removed = present.contains_key(&name) && !files.contains_key(&name);
@@ -104,7 +104,7 @@ pub(super) fn stage(present: &Files, files: &Files, user: &User) -> Result<TempD
     Ok(staged)
 }
 
-/// Refuses a staged configuration that has a finding about a setting for which the installed one has none.
+/// Validates the staged configuration. Ignores findings about settings that already have a finding in the installed configuration.
 pub(super) async fn configuration(staged: &Path, kind: Kind, user: &User) -> Result<()> {
     let mut findings = findings_in(staged, kind, user).await?;
     if !findings.is_empty() && Path::new(INSTALLED).join(kind.configuration()).exists() {

@@ -1,6 +1,6 @@
-//! Replaces a generated file without losing an edit: each edit moves to a file of own settings, or causes a refusal. Pure.
+//! Replaces a generated file without losing the user's edits: each edit moves to a custom settings file, or causes an error. No I/O.
 //!
-//! Files are compared by their settings, so the layout does not matter. Messages name keys and never values, which may be secret.
+//! Files are compared by their settings, so formatting does not matter. Messages contain keys but never values, which may be secret.
 
 use std::collections::BTreeSet;
 
@@ -12,30 +12,30 @@ use super::baseline;
 use super::syntax::{CONTENT, Syntax, patch};
 use crate::config::deep_equal;
 
-/// The description owns these lists, so an edit of them cannot move to another file.
-const PARTNERS: &str = "raft.partner_addrs";
-const INCLUDE: &str = "quorate.include";
-/// Earlier versions wrote it into the node's file, and asked the user to remove it.
-const RECOVERY: &str = "quorate.recovery";
-/// A new repository sets these. PostgreSQL refuses to archive with both a command and a library.
-const ARCHIVING: [[&str; 3]; 4] = [
+/// The description determines these two lists, so an edit of either cannot move to another file.
+const PARTNERS_KEY: &str = "raft.partner_addrs";
+const INCLUDE_KEY: &str = "quorate.include";
+/// The recovery section, which earlier versions wrote into the node's file and asked the user to remove.
+const RECOVERY_KEY: &str = "quorate.recovery";
+/// The settings that conflict with a new repository. PostgreSQL refuses to archive with both a command and a library.
+const ARCHIVE_SETTINGS: [[&str; 3]; 4] = [
     ["postgresql", "parameters", "archive_command"],
     ["postgresql", "parameters", "archive_library"],
     ["postgresql", "parameters", "archive_mode"],
     ["postgresql", "recovery_conf", "restore_command"],
 ];
 
-/// These settings of PgBouncer are only defaults, so a new value never conflicts with the user's.
+/// The PgBouncer settings that are only defaults, so a new generated value never conflicts with the user's value.
 const POOLER_DEFAULTS: [&str; 3] =
     ["pgbouncer.max_client_conn", "pgbouncer.ignore_startup_parameters", "pgbouncer.max_prepared_statements"];
 
-/// A file of the user's own settings.
+/// A file with the user's custom settings.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct Own {
     pub(in crate::cli) path: String,
-    /// `None` if it does not exist.
+    /// The content, or `None` if the file does not exist.
     pub(in crate::cli) text: Option<String>,
-    /// Whether it is an error that it overrides a generated setting which is changing.
+    /// Whether to fail if this file overrides a generated setting that is changing.
     pub(in crate::cli) may_conflict: bool,
 }
 
@@ -43,11 +43,11 @@ pub(in crate::cli) struct Own {
 pub(in crate::cli) struct Replacement<'a> {
     pub(in crate::cli) path: &'a str,
     pub(in crate::cli) syntax: Syntax,
-    /// Its unedited versions. Empty for a new file.
+    /// The unedited versions of the file. Empty for a new file.
     pub(in crate::cli) baselines: &'a [String],
     pub(in crate::cli) present: Option<&'a str>,
     pub(in crate::cli) generated: &'a str,
-    /// The layers, in order. Edits move to the last one, but only if it does not exist yet.
+    /// The layers of custom settings, in order. Edits move to the last layer, but only if its file does not exist yet.
     pub(in crate::cli) own: &'a [Own],
     pub(in crate::cli) known_partners: &'a [String],
 }
@@ -60,7 +60,7 @@ pub(in crate::cli) struct Replaced {
     pub(in crate::cli) moved_edits: Option<String>,
 }
 
-/// A setting by its keys. `Null` stands for a removal.
+/// The key path and value of a setting. `Null` means that the setting is removed.
 type Setting = (Vec<String>, Value);
 
 impl Replacement<'_> {
@@ -87,7 +87,7 @@ impl Replacement<'_> {
                 target.text.is_none(),
                 "{} is generated, and your edit of {} there would be lost\n\nhint: make that change in {} instead",
                 self.path,
-                listed(edits.iter().map(|(keys, _)| keys)),
+                format_keys(edits.iter().map(|(keys, _)| keys)),
                 target.path
             );
             let layer = tree_of(&edits);
@@ -99,7 +99,7 @@ impl Replacement<'_> {
         Ok(Replaced { text, moved_edits })
     }
 
-    /// The edits in the present file that the new files would not have.
+    /// Returns the edits in the existing file that the new files would lose.
     fn edits(&self, baselines: &[Value], generated: &Value, effective: &Value) -> Result<Vec<Setting>> {
         let Some(present) = self.present else { return Ok(Vec::new()) };
         let present = self.syntax.parse(present, self.path)?;
@@ -108,13 +108,13 @@ impl Replacement<'_> {
         for (keys, value) in differences(&present, &unedited) {
             let name = dotted(&keys);
             let was_generated =
-                |partner: &Value| unedited.iter().filter_map(|file| at(file, &keys).as_array()).flatten().any(|it| it == partner);
+                |partner: &Value| unedited.iter().filter_map(|file| value_at(file, &keys).as_array()).flatten().any(|it| it == partner);
             let is_known = |partner: &Value| was_generated(partner) || self.known_partners.iter().any(|known| partner == known);
-            let lists_known_partners = name == PARTNERS && value.as_array().is_some_and(|partners| partners.iter().all(is_known));
-            if is_same(&value, at(effective, &keys)) || name.starts_with(RECOVERY) || lists_known_partners {
+            let lists_known_partners = name == PARTNERS_KEY && value.as_array().is_some_and(|partners| partners.iter().all(is_known));
+            if is_same(&value, value_at(effective, &keys)) || name.starts_with(RECOVERY_KEY) || lists_known_partners {
                 continue;
             }
-            if name == PARTNERS || name == INCLUDE {
+            if name == PARTNERS_KEY || name == INCLUDE_KEY {
                 bail!("`{name}` in {} has entries that the description lacks\n\nhint: remove them from that file", self.path);
             }
             edits.push((keys, value));
@@ -123,17 +123,17 @@ impl Replacement<'_> {
     }
 }
 
-/// Refuses own `settings` in the file at `path` that would silently cancel a change of the generated ones.
+/// Fails if the custom `settings` in the file at `path` would silently override a change to the generated settings.
 fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Value, path: &str) -> Result<()> {
-    if let [(keys, own)] = settings
+    if let [(keys, custom)] = settings
         && keys == &[CONTENT]
     {
         let Some(former) = baselines.first() else { return Ok(()) };
-        return ensure_has_changed_lines(own, &former[CONTENT], &generated[CONTENT], path);
+        return ensure_has_changed_lines(custom, &former[CONTENT], &generated[CONTENT], path);
     }
     let is_changing = |keys: &[String]| {
-        let new = at(generated, keys);
-        !new.is_null() && !baselines.is_empty() && baselines.iter().all(|baseline| !is_same(at(baseline, keys), new))
+        let new = value_at(generated, keys);
+        !new.is_null() && !baselines.is_empty() && baselines.iter().all(|baseline| !is_same(value_at(baseline, keys), new))
     };
     let has_backups = |file: &Value| !file["quorate"]["backup"].is_null() || !file["quorate"]["backup_command"].is_null();
     let begins_backups = has_backups(generated) && !baselines.is_empty() && !baselines.iter().any(has_backups);
@@ -145,36 +145,38 @@ fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Val
         if POOLER_DEFAULTS.contains(&dotted(keys).as_str()) {
             return false;
         }
-        if begins_backups && ARCHIVING.iter().any(|setting| keys == setting) {
-            let is_agreed = keys[2] == "archive_mode" && values::switch(value);
-            return !value.is_null() && !is_agreed;
+        if begins_backups && ARCHIVE_SETTINGS.iter().any(|setting| keys == setting) {
+            let is_compatible = keys[2] == "archive_mode" && values::switch(value);
+            return !value.is_null() && !is_compatible;
         }
-        is_changing(keys) && !is_same(value, at(generated, keys))
+        is_changing(keys) && !is_same(value, value_at(generated, keys))
     };
     let conflicts = Vec::from_iter(settings.iter().filter(is_conflict).map(|(keys, _)| keys));
     ensure!(
         conflicts.is_empty(),
         "{path} has your own value for {}, which this change sets too\n\nhint: remove your value there; you can set it again afterwards",
-        listed(conflicts)
+        format_keys(conflicts)
     );
     Ok(())
 }
 
-/// The user's `own` version replaces a whole file, so it must gain and lose the same lines as the generated one. Those hold no secret.
-fn ensure_has_changed_lines(own: &Value, former: &Value, generated: &Value, path: &str) -> Result<()> {
+/// Fails unless the `custom` file has the lines that the generated file adds, and lacks those that it removes. This is required
+/// because `custom` replaces the whole file. The error may quote these lines, because they contain no secrets.
+fn ensure_has_changed_lines(custom: &Value, former: &Value, generated: &Value, path: &str) -> Result<()> {
     let lines = |content: &Value| {
         let normalized = |line: &str| Vec::from_iter(line.split_whitespace()).join(" ");
         BTreeSet::from_iter(content.as_str().unwrap_or_default().lines().map(normalized))
     };
-    let (own, former, generated) = (lines(own), lines(former), lines(generated));
-    let missing = generated.difference(&former).filter(|line| !own.contains(*line)).map(|line| format!("add `{line}`"));
-    let withdrawn = former.difference(&generated).filter(|line| own.contains(*line)).map(|line| format!("remove `{line}`"));
+    let (custom, former, generated) = (lines(custom), lines(former), lines(generated));
+    let missing = generated.difference(&former).filter(|line| !custom.contains(*line)).map(|line| format!("add `{line}`"));
+    let withdrawn = former.difference(&generated).filter(|line| custom.contains(*line)).map(|line| format!("remove `{line}`"));
     let edits = Vec::from_iter(missing.chain(withdrawn));
     ensure!(edits.is_empty(), "{path} has your own rules, which would cancel this change\n\nhint: in that file, {}", edits.join(", and "));
     Ok(())
 }
 
-/// Whether a key, certificate or password at `path` must be written. One that the user has replaced stays until the description changes it.
+/// Whether the key, certificate or password at `path` must be written. A file that the user has replaced is kept, and it is an error
+/// if the description changes that file too.
 pub(in crate::cli) fn must_write(name: &str, path: &str, baselines: &[String], present: Option<&str>, new: &str) -> Result<bool> {
     let Some(present) = present else { return Ok(true) };
     if present == new {
@@ -190,17 +192,17 @@ pub(in crate::cli) fn must_write(name: &str, path: &str, baselines: &[String], p
     Ok(false)
 }
 
-/// The dotted keys of the settings in which two files differ.
+/// Returns the dotted keys of the settings in which two files differ.
 pub(in crate::cli) fn changed_keys(old: &Value, new: &Value) -> Vec<String> {
     differences(new, &[old]).iter().map(|(keys, _)| dotted(keys)).collect()
 }
 
 fn leaves(layer: &Value) -> Vec<Setting> {
     let Some(entries) = layer.as_object() else { return vec![(Vec::new(), layer.clone())] };
-    entries.iter().flat_map(|(key, value)| below(key, leaves(value))).collect()
+    entries.iter().flat_map(|(key, value)| with_prefix(key, leaves(value))).collect()
 }
 
-/// The settings of `present` that differ from all of `others`.
+/// Returns the settings of `present` that differ from all of `others`.
 fn differences(present: &Value, others: &[&Value]) -> Vec<Setting> {
     if others.iter().any(|other| is_same(present, other)) {
         return Vec::new();
@@ -209,11 +211,12 @@ fn differences(present: &Value, others: &[&Value]) -> Vec<Setting> {
         return vec![(Vec::new(), present.clone())];
     }
     let keys = BTreeSet::from_iter([present].iter().chain(others).filter_map(|value| value.as_object()).flat_map(|entries| entries.keys()));
-    let of_key = |key: &String| below(key, differences(&present[key], &Vec::from_iter(others.iter().map(|other| &other[key]))));
-    keys.into_iter().flat_map(of_key).collect()
+    let differences_under =
+        |key: &String| with_prefix(key, differences(&present[key], &Vec::from_iter(others.iter().map(|other| &other[key]))));
+    keys.into_iter().flat_map(differences_under).collect()
 }
 
-fn below(key: &str, settings: Vec<Setting>) -> Vec<Setting> {
+fn with_prefix(key: &str, settings: Vec<Setting>) -> Vec<Setting> {
     settings.into_iter().map(|(keys, value)| ([vec![key.to_owned()], keys].concat(), value)).collect()
 }
 
@@ -225,7 +228,7 @@ fn tree_of(settings: &[Setting]) -> Value {
     tree
 }
 
-fn at<'a>(tree: &'a Value, keys: &[String]) -> &'a Value {
+fn value_at<'a>(tree: &'a Value, keys: &[String]) -> &'a Value {
     keys.iter().fold(tree, |node, key| &node[key])
 }
 
@@ -237,6 +240,6 @@ fn dotted(keys: &[String]) -> String {
     keys.join(".").trim_start_matches('.').to_owned()
 }
 
-fn listed<'a>(settings: impl IntoIterator<Item = &'a Vec<String>>) -> String {
+fn format_keys<'a>(settings: impl IntoIterator<Item = &'a Vec<String>>) -> String {
     Vec::from_iter(settings.into_iter().map(|keys| format!("`{}`", dotted(keys)))).join(", ")
 }

@@ -19,9 +19,9 @@ use crate::cli::cluster::{Adopted, Identity, Kind, checked_name};
 use crate::cli::directory::{self, parse_versioned};
 
 pub(super) const MANIFEST: &str = "member.json";
-/// The version of [`Manifest`].
+/// The format version of [`Manifest`].
 pub(super) const FORMAT: u32 = 1;
-/// The settings with which the first node recovers a backup.
+/// The file with the settings for the first node's recovery from a backup.
 pub(super) const RECOVERY: &str = "patroni.recovery.yml";
 
 /// The contents of files, by name.
@@ -30,63 +30,63 @@ pub(super) type Files = BTreeMap<String, String>;
 /// The unedited versions of each file, as its [`baseline`]. A file that differs from all of them has been edited.
 pub(super) type Baselines = BTreeMap<String, Vec<String>>;
 
-/// What a host must know about its member, apart from the files.
+/// The metadata that a host needs about its member, in addition to the files.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Manifest {
     pub(super) format: u32,
     pub(super) cluster: String,
     pub(super) member: Identity,
-    /// The directory below which the member writes.
+    /// The parent of the directories that the member writes to.
     pub(super) home: Option<String>,
     /// The revisions of the description, oldest first.
     pub(super) revisions: Vec<String>,
-    /// The members whose hosts this one may take over.
+    /// The removed and replaced members, whose hosts this member may take over.
     pub(super) former_members: Vec<Identity>,
     /// Every Raft address that a generated file may have listed.
     pub(super) known_partners: Vec<String>,
     pub(super) files: Vec<String>,
-    /// What an earlier version has installed, which left no record on the host.
+    /// The baselines of the files installed by an earlier version, which left no state file on the host.
     pub(super) released: Baselines,
     pub(super) repository: Option<Repository>,
     pub(super) is_new_repository: bool,
-    /// Whether this node creates a new repository's directory. The others must find it.
+    /// Whether this node creates the directory of a new repository. The other nodes must find it.
     pub(super) creates_repository: bool,
     /// The running server that becomes this node.
     pub(super) adopted: Option<Adopted>,
 }
 
-/// It holds the member's secrets, so it has no `Debug`.
+/// A member's manifest and files. Does not implement `Debug`, because the files contain secrets.
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Bundle {
     pub(super) manifest: Manifest,
     pub(super) files: Files,
 }
 
-/// The user's own settings for a generated file. A later layer overrides an earlier one.
+/// A layer of custom settings ("own settings" in the manual) for a generated file. A later layer overrides an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layer {
-    /// From the description, for all members.
+    /// Settings from the description that apply to all members.
     All,
-    /// From the description, for one member.
+    /// Settings from the description that apply to one member.
     Member,
-    /// On the host.
+    /// Settings that exist only on the host.
     Local,
 }
 
 impl Layer {
-    /// The name of this layer's file beside the generated `file`, such as `patroni.local.yml`.
+    /// Returns the name of this layer's file for the generated `file`, such as `patroni.local.yml`.
     pub(super) fn of(self, file: &str) -> String {
-        let word = match self {
+        let infix = match self {
             Self::All => "all",
             Self::Member => "member",
             Self::Local => "local",
         };
         let (stem, extension) = file.rsplit_once('.').unwrap_or((file, ""));
-        format!("{stem}.{word}.{extension}")
+        format!("{stem}.{infix}.{extension}")
     }
 }
 
-/// Whether `file` holds own settings from the description.
+/// Whether `file` is a layer of custom settings from the description.
 pub(super) fn is_layer(file: &str) -> bool {
     file.contains(".all.") || file.contains(".member.")
 }
@@ -105,7 +105,7 @@ impl Bundle {
         self.manifest.member.kind
     }
 
-    /// The member's configuration with the description's own settings.
+    /// Returns the member's configuration, merged with the description's custom settings.
     pub(super) fn settings(&self) -> Result<Value> {
         settings_in(&self.files, self.kind())
     }
@@ -118,7 +118,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Its names become paths.
+    /// Validates the manifest, in particular the names that are used in paths.
     pub(super) fn check(&self) -> Result<()> {
         for name in self.files.iter().chain([&self.cluster]) {
             checked_name(name).with_context(|| format!("the name {name:?} is invalid"))?;
@@ -133,7 +133,7 @@ impl Manifest {
     }
 }
 
-/// The configuration that a member of this `kind` reads from `files`.
+/// Returns the merged configuration that a member of this `kind` reads from `files`.
 pub(super) fn settings_in(files: &Files, kind: Kind) -> Result<Value> {
     let file = kind.configuration();
     let mut settings = Value::Null;
@@ -145,7 +145,7 @@ pub(super) fn settings_in(files: &Files, kind: Kind) -> Result<Value> {
     Ok(settings)
 }
 
-/// What is kept of a file, so that edits can be found later. A key or password leaves only its digest.
+/// Returns the baseline with which later edits of a file are detected: the content of a settings file, or the digest of any other file.
 pub(super) fn baseline(name: &str, content: &str) -> String {
     if Syntax::of(name).is_some() {
         return content.to_owned();

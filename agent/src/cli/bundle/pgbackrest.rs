@@ -1,4 +1,4 @@
-//! A node's files for pgBackRest, and the move from the scripts of earlier versions. Pure.
+//! A node's pgBackRest files, and the migration from the scripts of earlier versions. No I/O.
 //!
 //! The agent generates [`CONFIGURATION`] from `quorate.backup`, which includes [`KEYS`] and the user's layers. Earlier versions installed
 //! that file, together with four scripts.
@@ -13,7 +13,7 @@ use super::syntax::{Syntax, patch};
 use super::{Files, Layer, baseline};
 
 pub(in crate::cli) const CONFIGURATION: &str = "pgbackrest.conf";
-/// The keys for S3.
+/// The file with the S3 keys.
 pub(in crate::cli) const KEYS: &str = "pgbackrest.keys.conf";
 pub(in crate::cli) const ENCRYPTION_KEY: &str = "backup.key";
 
@@ -25,21 +25,21 @@ pub(in crate::cli) const SCRIPTS: [(&str, &str); 4] = [
     ("unused.sh", "a8cef646066a3f0ceaac4263864e913a66e698c40cbf9046809272dd013c2968"),
 ];
 
-/// For how long an installed configuration keeps the backups. The order is from the shortest to the longest.
+/// The backup retention in a configuration that an earlier version installed. Ordered from shortest to longest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(in crate::cli) enum Retention {
     Days(u32),
     Forever,
-    /// It counts backups, which no number of days can replace.
+    /// Retention by number of backups, which cannot be converted to days.
     Count,
 }
 
-/// Whether an earlier version has installed the configuration with this `text`, and no agent has replaced it yet.
+/// Whether `text` is a configuration that an earlier version installed, and that no agent has replaced yet.
 pub(in crate::cli) fn is_installed_copy(text: &str) -> bool {
     !text.trim().is_empty() && !Repository::is_generated(text)
 }
 
-/// The longest retention in the `text` of such a file at `path`.
+/// Returns the longest retention in any section of `text`, which is the installed configuration at `path`.
 pub(in crate::cli) fn retention_in(text: &str, path: &str) -> Result<Retention> {
     let settings = Syntax::Ini.parse(text, path)?;
     let values = |name: &'static str| {
@@ -53,15 +53,15 @@ pub(in crate::cli) fn retention_in(text: &str, path: &str) -> Result<Retention> 
     Ok(if is_time { longest } else { Retention::Count })
 }
 
-/// The new content of the last of the `own` layers, if the installed copy at `path` has edits that they lack.
+/// Returns the new content of the last layer in `own`, if the installed configuration at `path` has edits that the layers lack.
 pub(in crate::cli) fn edits_in(present: &str, path: &str, baselines: &[String], own: &[Own]) -> Result<Option<String>> {
-    // Without a baseline, every option counts as the user's.
+    // Without a baseline, every option counts as an edit by the user.
     let generated = baselines.first().map_or("", String::as_str);
     let replacement = Replacement { path, syntax: Syntax::Ini, baselines, present: Some(present), generated, own, known_partners: &[] };
     Ok(replacement.decide()?.moved_edits)
 }
 
-/// The scripts among `files` that the node's `settings` do not name. Refuses an edited one, because the edit would silently stop working.
+/// Returns the scripts in `files` that the node's `settings` do not use. Fails if one was edited, because the edit would be silently lost.
 pub(in crate::cli) fn unused_scripts(files: &Files, settings: &Value, directory: &str) -> Result<Vec<&'static str>> {
     let commands = settings.to_string();
     let mut unused = Vec::new();
@@ -78,7 +78,7 @@ pub(in crate::cli) fn unused_scripts(files: &Files, settings: &Value, directory:
     Ok(unused)
 }
 
-/// The options of the files with these `names`, of which the later ones win.
+/// Merges the options of the files with these `names`. Later files take precedence.
 fn merged(files: &Files, names: impl IntoIterator<Item = String>) -> Result<Value> {
     let mut options = json!({});
     for name in names {
@@ -91,14 +91,14 @@ pub(in crate::cli) fn layers() -> [String; 3] {
     [Layer::All, Layer::Member, Layer::Local].map(|layer| layer.of(CONFIGURATION))
 }
 
-/// The dotted keys of the options that differ between the `old` and the `new` files of a node.
+/// Returns the dotted keys of the options that differ between a node's `old` and `new` files.
 pub(in crate::cli) fn changed_options(old: &Files, new: &Files) -> Result<Vec<String>> {
     let options = |files| merged(files, [KEYS.to_owned()].into_iter().chain(layers()));
-    // An invalid file must not prevent its own repair.
+    // Errors in the old files are ignored, so that an invalid file can be repaired.
     Ok(changed_keys(&options(old).unwrap_or(json!({})), &options(new)?))
 }
 
-/// Refuses own options in the `new` files that would silently cancel new keys or a new location.
+/// Fails if custom options in the `new` files would silently override new S3 keys or a new repository location.
 pub(in crate::cli) fn ensure_no_conflict(old: &Files, new: &Files, has_moved: bool) -> Result<()> {
     const LOCATION: [&str; 4] = ["repo1-type", "repo1-path", "repo1-s3-bucket", "repo1-s3-endpoint"];
     const CREDENTIALS: [&str; 3] = ["repo1-s3-key", "repo1-s3-key-secret", "repo1-s3-token"];
@@ -114,7 +114,7 @@ pub(in crate::cli) fn ensure_no_conflict(old: &Files, new: &Files, has_moved: bo
     Ok(())
 }
 
-/// Refuses to replace the encryption key at `path`. It may be the only copy.
+/// Fails if `new` would replace a different encryption key at `path`, which may be the only copy of that key.
 pub(in crate::cli) fn ensure_key_stays(path: &str, present: Option<&str>, new: &str) -> Result<()> {
     ensure!(
         present.is_none_or(|present| present.trim() == new.trim()),
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_retention_of_any_section_counts() {
+    fn longest_retention_of_all_sections_is_used() {
         for (options, expected) in [
             ("repo1-retention-full-type=time\nrepo1-retention-full=7", Retention::Days(7)),
             ("repo1-retention-full-type=time\nrepo1-retention-full=7\n[main]\nretention-full=30", Retention::Days(30)),
@@ -141,10 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn own_options_conflict_only_with_what_changes() {
+    fn custom_options_conflict_only_with_changed_settings() {
         let files = |key: &str| {
-            let own = "[global]\nrepo1-s3-key=own\nrepo1-path=/own\n".to_owned();
-            Files::from([(KEYS.to_owned(), format!("[global]\nrepo1-s3-key={key}\n")), (Layer::Local.of(CONFIGURATION), own)])
+            let custom = "[global]\nrepo1-s3-key=own\nrepo1-path=/own\n".to_owned();
+            Files::from([(KEYS.to_owned(), format!("[global]\nrepo1-s3-key={key}\n")), (Layer::Local.of(CONFIGURATION), custom)])
         };
         assert!(ensure_no_conflict(&files("a"), &files("a"), false).is_ok());
         assert!(ensure_no_conflict(&files("a"), &files("b"), false).unwrap_err().to_string().contains("`global.repo1-s3-key`"));

@@ -1,4 +1,4 @@
-//! The record that `quorate apply` keeps on a host.
+//! The state file that `quorate apply` keeps on a host.
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,13 @@ pub(in crate::cli) struct State {
     pub(in crate::cli) member: Identity,
     pub(in crate::cli) revision: String,
     pub(in crate::cli) baselines: Baselines,
-    /// What an interrupted run has left to do.
+    /// The action that an interrupted run did not complete.
     pub(in crate::cli) unfinished: Option<Activation>,
-    /// The systemd invocation of a service that has not read its new address.
+    /// The systemd invocation ID of a service that has not restarted since its address changed.
     pub(in crate::cli) stale_invocation: Option<String>,
 }
 
-/// How installed files come into effect.
+/// The action that brings installed files into effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(in crate::cli) enum Activation {

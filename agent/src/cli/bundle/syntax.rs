@@ -1,4 +1,4 @@
-//! Reads and writes the generated files that accept the user's own settings, as trees of settings. Pure.
+//! Parses and writes the generated files that accept custom settings, as trees of settings. No I/O.
 
 use std::sync::Arc;
 
@@ -8,24 +8,24 @@ use serde_json::{Map, Value, json};
 
 use crate::config::{Source, yaml};
 
-/// The only setting of a file without structure.
+/// The key of the single setting that represents an unstructured file.
 pub(super) const CONTENT: &str = "the content";
 const INCLUDE: &str = "%include";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Syntax {
-    /// The agent merges the layers when it reads them. `null` removes a setting.
+    /// YAML, whose layers the agent merges when it reads them. `null` removes a setting.
     Yaml,
     /// Sections of `key=value`. An empty value removes a setting.
     Ini,
-    /// PgBouncer's lines of a quoted user and a password. A user alone removes the entry.
+    /// PgBouncer's user list: a quoted user name and a password on each line. A name without a password removes the entry.
     Users,
-    /// The user's version replaces the whole file.
+    /// Unstructured text. The user's version replaces the whole file.
     Whole,
 }
 
 impl Syntax {
-    /// `None` for a file that takes no own settings, such as a certificate.
+    /// Returns the syntax of `file`, or `None` if it accepts no custom settings, as with a certificate.
     pub(in crate::cli) fn of(file: &str) -> Option<Self> {
         match file {
             "patroni.yml" | "witness.yml" | "router.yml" | "quoratectl.yml" => Some(Self::Yaml),
@@ -36,7 +36,7 @@ impl Syntax {
         }
     }
 
-    /// Errors name `path`, and quote no secret.
+    /// Parses `text`. Errors mention `path`, and never quote a secret.
     pub(in crate::cli) fn parse(self, text: &str, path: &str) -> Result<Value> {
         let text = text.trim_start_matches('\u{feff}');
         match self {
@@ -58,11 +58,11 @@ impl Syntax {
     }
 }
 
-/// Applies the layer `over` to `settings`.
-pub(in crate::cli) fn patch(settings: &mut Value, over: &Value) {
+/// Merges `layer` into `settings`.
+pub(in crate::cli) fn patch(settings: &mut Value, layer: &Value) {
     let mut merged = settings.as_object().cloned().unwrap_or_default();
-    if let Some(over) = over.as_object() {
-        merge_patch(&mut merged, over);
+    if let Some(layer) = layer.as_object() {
+        merge_patch(&mut merged, layer);
     }
     *settings = merged.into();
 }
@@ -75,12 +75,12 @@ fn parse_yaml(text: &str, path: &str) -> Result<Value> {
     }
 }
 
-/// The lines that are neither blank nor comments, with their numbers.
+/// Returns the lines that are neither blank nor comments, with their line numbers.
 fn significant_lines(text: &str) -> impl Iterator<Item = (&str, usize)> {
     text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with(['#', ';']))
 }
 
-/// A key may be repeated, so each has a list of values.
+/// Parses an INI file. Each key maps to a list of values, because a key may be repeated.
 fn parse_ini(text: &str, path: &str) -> Result<Value> {
     let mut sections = json!({});
     let mut section = "";

@@ -18,7 +18,7 @@ fn replace(syntax: Syntax, [old, present, new]: [&str; 3], own: Option<&str>) ->
 }
 
 #[test]
-fn edits_move_to_the_own_file_and_conflicts_name_their_key() {
+fn edits_move_to_custom_file_or_report_conflicting_key() {
     let set = |text: &str, edited: &str| OLD.replace(text, edited);
     let parameter = |setting: &str| set("ssl: 'on'", &format!("ssl: 'on', {setting}"));
     for (present, own, expected) in [
@@ -50,7 +50,7 @@ fn edits_move_to_the_own_file_and_conflicts_name_their_key() {
 }
 
 #[test]
-fn own_settings_are_merged_into_the_files_of_other_programs() {
+fn custom_settings_are_merged_into_non_yaml_files() {
     for (syntax, versions, text, edits) in [
         (
             Syntax::Ini,
@@ -86,7 +86,7 @@ fn own_settings_are_merged_into_the_files_of_other_programs() {
 }
 
 #[test]
-fn replaced_credential_stays_until_the_description_changes_it() {
+fn user_credential_is_kept_unless_description_changes() {
     let former = [baseline("a.crt", "old")];
     let decide = |present, new| must_write("a.crt", "a.crt", &former, present, new).ok();
     assert_eq!([decide(None, "old"), decide(Some("old"), "new")], [Some(true); 2]);
@@ -111,7 +111,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_a_parser_panic(text in "([\\[\\]\"=;%\n é]|%include|a){0,16}") {
+    fn parsers_never_panic(text in "([\\[\\]\"=;%\n é]|%include|a){0,16}") {
         for syntax in [Syntax::Yaml, Syntax::Ini, Syntax::Users] {
             drop(replace(syntax, ["", &text, ""], None));
         }

@@ -1,4 +1,4 @@
-//! The settings of the AWS tools: those in a credentials file, or in the environment.
+//! Reads the settings of the AWS tools from a credentials file or the environment.
 
 use anyhow::{Result, bail, ensure};
 
@@ -8,10 +8,10 @@ const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
 const TOKEN: &str = "AWS_SESSION_TOKEN";
 
-/// Begins the ID of a key that works only with its session token.
-const TEMPORARY: &str = "ASIA";
+/// The ID prefix of a temporary key, which works only with its session token.
+const TEMPORARY_KEY_PREFIX: &str = "ASIA";
 
-/// The option of pgBackRest that holds the session token.
+/// The pgBackRest option that holds the session token.
 pub(in crate::cli) const TOKEN_OPTION: &str = "repo1-s3-token";
 
 pub(super) const KEYS_HINT: &str = "hint: the URL needs credentials=FILE, with the lines `aws_access_key_id = ...` and \
@@ -32,10 +32,10 @@ impl<'a> AwsSettings<'a> {
         Ok(Self { file, variables })
     }
 
-    /// The first of these `names` that the file sets, or else the environment.
+    /// Returns the value of the first of `names` that the file sets. Falls back to the environment.
     pub(super) fn setting(&self, names: &[&str]) -> Result<Option<String>> {
         for name in names {
-            // A profile has no prefix.
+            // In a profile, the names have no `AWS_` prefix.
             if let Some(value) = self.in_file(name)?.or(self.in_file(name.trim_start_matches("AWS_"))?) {
                 return Ok(Some(value));
             }
@@ -43,18 +43,19 @@ impl<'a> AwsSettings<'a> {
         Ok(names.iter().find_map(|name| self.variable(name)))
     }
 
-    /// The keys as lines of pgBackRest's configuration, unless the environment has none. All parts come from one place.
+    /// Returns the keys as lines of pgBackRest's configuration, or `None` if there is no file and the environment has no keys. The ID,
+    /// secret and token all come from the same source.
     pub(super) fn keys(&self) -> Result<Option<String>> {
-        let place = self.file.as_ref().map_or("the environment", |(path, _)| path);
+        let source = self.file.as_ref().map_or("the environment", |(path, _)| path);
         let part = |name| if self.file.is_some() { self.in_file(name) } else { Ok(self.variable(name)) };
         let (id, secret) = match (part(KEY_ID)?, part(SECRET)?) {
             (Some(id), Some(secret)) => (id, secret),
             (None, None) if self.file.is_none() => return Ok(None),
-            (None, _) => bail!("{place} has no {KEY_ID}\n\n{KEYS_HINT}"),
-            (_, None) => bail!("{place} has no {SECRET}\n\n{KEYS_HINT}"),
+            (None, _) => bail!("{source} has no {KEY_ID}\n\n{KEYS_HINT}"),
+            (_, None) => bail!("{source} has no {SECRET}\n\n{KEYS_HINT}"),
         };
         let token = part(TOKEN)?;
-        ensure!(token.is_some() || !id.starts_with(TEMPORARY), "{place} has a temporary key, but no {TOKEN}\n\n{KEYS_HINT}");
+        ensure!(token.is_some() || !id.starts_with(TEMPORARY_KEY_PREFIX), "{source} has a temporary key, but no {TOKEN}\n\n{KEYS_HINT}");
         let token = token.map(|token| format!("{TOKEN_OPTION}={token}\n")).unwrap_or_default();
         Ok(Some(format!("repo1-s3-key={id}\nrepo1-s3-key-secret={secret}\n{token}")))
     }
@@ -63,7 +64,7 @@ impl<'a> AwsSettings<'a> {
         (self.variables)(name).filter(|value| is_usable(value))
     }
 
-    /// The value of `name` in a credentials file of the AWS tools, or in a file of variables.
+    /// Returns the value of `name` in the file, which is either an AWS credentials file or a file of environment variables.
     fn in_file(&self, name: &str) -> Result<Option<String>> {
         let Some((_, text)) = &self.file else { return Ok(None) };
         let pairs = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_once('='));
@@ -79,7 +80,7 @@ fn is_usable(value: &str) -> bool {
     !value.is_empty() && !value.contains(char::is_control)
 }
 
-/// The value without its quotes, or without a comment after it.
+/// Strips the quotes or the trailing comment from a value.
 fn plain_value(text: &str) -> &str {
     let text = text.trim();
     for quote in ['"', '\''] {

@@ -1,4 +1,4 @@
-//! The description of a cluster, which `cluster.json` keeps between runs. Pure.
+//! The description of a cluster, which is stored in `cluster.json` between runs. No I/O.
 
 pub(super) mod aws;
 pub(super) mod pending;
@@ -20,60 +20,60 @@ use self::repository::{Origin, Repository};
 use crate::cli::directory::parse_versioned;
 use crate::format::hosts::tolerated_losses;
 
-/// The version of `cluster.json`. Each format has only added fields, whose defaults describe a cluster of the one before.
+/// The format version of `cluster.json`. Each version has only added fields, whose defaults describe a cluster of the previous version.
 pub(in crate::cli) const FORMAT: u32 = 3;
 pub(in crate::cli) const CA_CERT: &str = "ca.crt";
-/// The directory of the user's own settings.
+/// The directory with the user's custom settings.
 pub(in crate::cli) const SETTINGS: &str = "settings";
 /// The name of the administrator's certificate, and the REST API's user.
 pub(in crate::cli) const ADMIN: &str = "admin";
 pub(in crate::cli) const PGBOUNCER_PORT: u16 = 6432;
-/// Patroni's default, in seconds.
+/// Patroni's default `ttl`, in seconds.
 pub(in crate::cli) const DEFAULT_TTL: u16 = 30;
-/// The limit for members, databases, client networks and certificate names.
-const MOST_ITEMS: usize = 100;
+/// The maximum number of members, of databases, of client networks and of certificate names.
+const MAX_ITEMS: usize = 100;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::cli) struct Cluster {
     pub(in crate::cli) format: u32,
     pub(in crate::cli) name: String,
-    /// Whether all members are on loopback addresses, and so run where their files are.
+    /// Whether all members have loopback addresses. They then run on this machine, directly from their generated directories.
     pub(in crate::cli) is_local: bool,
     pub(in crate::cli) ports: Ports,
     pub(in crate::cli) bin_dir: String,
     pub(in crate::cli) data_dir: Option<String>,
     pub(in crate::cli) client_networks: Vec<String>,
-    /// Absent with embedded Raft.
+    /// The external store. `None` with embedded Raft.
     pub(in crate::cli) store: Option<Store>,
     pub(in crate::cli) adopted: Option<Adopted>,
     pub(in crate::cli) members: Vec<Member>,
-    /// The initial `ttl` in seconds. Absent with Patroni's default.
+    /// The initial `ttl` in seconds. `None` means Patroni's default.
     #[serde(default)]
     pub(in crate::cli) ttl: Option<u16>,
-    /// The `ttl` that `quorate deploy` last found in the dynamic configuration, if that is not the initial one.
+    /// The `ttl` that `quorate deploy` last found in the dynamic configuration, if it differs from the initial one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) observed_ttl: Option<u16>,
-    /// Further names and addresses in the certificates of nodes and routers.
+    /// Additional names and addresses in the certificates of nodes and routers.
     #[serde(default)]
     pub(in crate::cli) cert_names: Vec<String>,
     #[serde(default)]
     pub(in crate::cli) databases: Vec<Database>,
-    /// Where the cluster's backups go.
+    /// The repository for the cluster's backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::cli) backups: Option<Repository>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::cli) origin: Option<Origin>,
-    /// The present and former repositories that are encrypted with the cluster's key.
+    /// The current and former repositories that are encrypted with the cluster's key.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) encrypted_repositories: Vec<Repository>,
-    /// Whether the agent's superuser is another role than the administrator's. Earlier versions gave both the same role.
+    /// Whether the agent has a superuser role separate from the administrator's. Earlier versions used one role for both.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::cli) has_agent_superuser: bool,
-    /// Whether the cluster began in quorum mode, whose count follows the members. Earlier versions chose mode `on`.
+    /// Whether the cluster was created in quorum mode, with a standby count derived from the members. Earlier versions used mode `on`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::cli) has_quorum_mode: bool,
-    /// Whether `quoratectl` has strict exit statuses. Scripts may rely on those of an older cluster.
+    /// Whether `quoratectl` uses strict exit statuses. Off for older clusters, whose scripts may rely on the lenient ones.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) is_strict: bool,
     /// A random ID for each version of the members' files, oldest first. A copy of the directory that lacks a host's revision is outdated.
@@ -86,11 +86,11 @@ pub(in crate::cli) struct Cluster {
     pub(in crate::cli) pending: Pending,
 }
 
-/// An application's database, and its owner of the same name.
+/// An application's database, and its owner role of the same name.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(in crate::cli) struct Database {
     pub(in crate::cli) name: String,
-    /// The SCRAM verifier of the owner's password. PgBouncer needs the same one as the server.
+    /// The SCRAM verifier of the owner's password. PgBouncer needs the same verifier as the server.
     pub(in crate::cli) verifier: String,
 }
 
@@ -106,18 +106,18 @@ pub(in crate::cli) struct Ports {
 pub(in crate::cli) struct Store {
     pub(in crate::cli) section: String,
     pub(in crate::cli) namespace: Option<String>,
-    /// Without the secrets.
+    /// The store's options, without the secret ones.
     pub(in crate::cli) options: Map<String, Value>,
-    /// The file of each secret option.
+    /// The file name for each secret option.
     pub(in crate::cli) secrets: BTreeMap<String, String>,
-    /// The certificates and keys that the options name.
+    /// The certificate and key files that the options refer to.
     pub(in crate::cli) files: Vec<String>,
 }
 
 /// The server that existed before the cluster.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(in crate::cli) struct Adopted {
-    /// Its name. Earlier versions emptied it when that node left.
+    /// The name of the node that the server becomes. Earlier versions cleared it when that node left.
     pub(in crate::cli) node: String,
     pub(in crate::cli) port: u16,
     pub(in crate::cli) listen_addresses: String,
@@ -127,7 +127,7 @@ pub(in crate::cli) struct Adopted {
     pub(in crate::cli) socket_dirs: Option<String>,
     /// The parameters for the dynamic configuration.
     pub(in crate::cli) shared: BTreeMap<String, String>,
-    /// The parameters for each node's file.
+    /// The parameters for each node's configuration file.
     pub(in crate::cli) local: BTreeMap<String, String>,
     pub(in crate::cli) pg_hba: Vec<String>,
     pub(in crate::cli) pg_ident: Vec<String>,
@@ -142,28 +142,28 @@ pub(in crate::cli) struct Member {
     pub(in crate::cli) kind: Kind,
     pub(in crate::cli) name: String,
     pub(in crate::cli) host: String,
-    /// Added to each port, so that members can share a host.
+    /// The number added to each port, so that members can share a host.
     offset: u16,
     /// Whether a member with a DNS name listens on IPv6 too. Earlier versions wrote `0.0.0.0`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::cli) is_dual_stack: bool,
-    /// Tells it from another member of the same name. Empty for a member from before format 3.
+    /// A random ID that distinguishes members of the same name. Empty for a member added before format 3.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) id: String,
-    /// Counts the runs that have added members. The first members have 0.
+    /// The sequence number of the run that added the member. The initial members have 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) batch: u32,
-    /// Whether it may create the cluster.
+    /// Whether the member may bootstrap the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) is_founder: bool,
-    /// These replace the cluster's directories.
+    /// This field and `data_dir` override the cluster's directories for this member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) bin_dir: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) data_dir: Option<String>,
 }
 
-/// What tells a member from all others that the cluster has ever had.
+/// Identifies a member among all members that the cluster has ever had.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(in crate::cli) struct Identity {
     pub(in crate::cli) kind: Kind,
@@ -188,7 +188,7 @@ pub(in crate::cli) struct NamedHost {
 
 /// The names of the cluster's PostgreSQL users.
 pub(in crate::cli) struct Roles {
-    /// The superuser for people. The others are the agent's.
+    /// The superuser for administrators. The other roles are used by the agent.
     pub(in crate::cli) administrator: &'static str,
     pub(in crate::cli) superuser: &'static str,
     pub(in crate::cli) replication: &'static str,
@@ -246,13 +246,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Adds the client networks that the cluster does not have yet. A cluster that may exist must then admit them.
+    /// Adds the client networks that the cluster does not have yet. Marks them as pending, so that `deploy` adds their access rules.
     pub(in crate::cli) fn add_client_networks(&mut self, networks: &[IpNet]) -> Result<()> {
         for network in networks.iter().map(ToString::to_string) {
             if !self.client_networks.contains(&network) {
                 self.client_networks.push(network.clone());
                 self.pending.networks.insert(network);
-                ensure!(self.client_networks.len() <= MOST_ITEMS, "a cluster may have at most {MOST_ITEMS} client networks");
+                ensure!(self.client_networks.len() <= MAX_ITEMS, "a cluster may have at most {MAX_ITEMS} client networks");
             }
         }
         Ok(())
@@ -263,7 +263,7 @@ impl Cluster {
         self.check()
     }
 
-    /// Records the present hosts of existing members.
+    /// Updates the hosts of existing members, and marks those that have moved.
     pub(in crate::cli) fn relocate<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<()> {
         for (kind, NamedHost { name, host }) in wanted {
             let member = self.members.iter_mut().find(|member| (member.kind, &member.name) == (kind, name));
@@ -280,7 +280,7 @@ impl Cluster {
     fn check(&self) -> Result<()> {
         let counts = [("members", self.members.len()), ("databases", self.databases.len()), ("certificate names", self.cert_names.len())];
         for (items, count) in counts {
-            ensure!(count <= MOST_ITEMS, "a cluster may have at most {MOST_ITEMS} {items}");
+            ensure!(count <= MAX_ITEMS, "a cluster may have at most {MAX_ITEMS} {items}");
         }
         for name in &self.cert_names {
             checked_host(name).with_context(|| format!("the certificate name {name:?} is invalid"))?;
@@ -295,7 +295,7 @@ impl Cluster {
         for member @ Member { kind, name, host, .. } in &self.members {
             checked_name(name).and(checked_host(host)).with_context(|| format!("the {kind} {name:?} is invalid"))?;
             ensure!(*kind != Kind::Witness || self.store.is_none(), "a witness is only for embedded Raft\n\nhint: omit --witness");
-            // A replication slot is named after its node in this way.
+            // The name of a node's replication slot is derived in the same way, and must be unique.
             if let Some(other) = slots.insert(name.to_lowercase().replace(['-', '.'], "_"), name) {
                 bail!("the names `{other}` and `{name}` must differ in more than case and punctuation");
             }
@@ -318,7 +318,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Names and verifiers go into SQL and shell commands.
+    /// Validates a database's name and verifier, because both are embedded in SQL and shell commands.
     fn check_database(&self, Database { name, verifier }: &Database) -> Result<()> {
         checked_name(name).with_context(|| format!("the database {name:?} is invalid"))?;
         let Roles { superuser, replication, rewind, .. } = self.roles();
@@ -332,7 +332,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The ports on which the first such member of a host listens.
+    /// Returns the ports on which a member of this `kind` listens, before its offset is added.
     pub(in crate::cli) fn ports_of(&self, kind: Kind) -> Vec<u16> {
         match kind {
             Kind::Node => {
@@ -351,12 +351,12 @@ impl Cluster {
         self.of_kind(Kind::Router).next().is_some()
     }
 
-    /// The cluster's `ttl` in seconds, as far as the description knows it.
+    /// Returns the cluster's last known `ttl`, in seconds.
     pub(in crate::cli) fn current_ttl(&self) -> u16 {
         self.observed_ttl.or(self.ttl).unwrap_or(DEFAULT_TTL)
     }
 
-    /// The members that run a Raft node.
+    /// Returns the members that run a Raft node.
     pub(in crate::cli) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| self.is_voter(member))
     }
@@ -369,23 +369,24 @@ impl Cluster {
         member.address(self.ports.raft)
     }
 
-    /// The leaving member that must stop before `new` can start, because it has the same name or ports.
+    /// Returns the leaving member that must stop before `new` can start, because it has the same name or ports.
     pub(in crate::cli) fn predecessor_of(&self, new: &Member) -> Option<&Member> {
         self.pending.leaving.iter().find(|old| old.name == new.name || old.has_ports_of(new))
     }
 
-    /// The Raft addresses in the file of `member`. The newest voters do not list each other: together they could found a second cluster.
+    /// Returns the Raft addresses for the configuration of `member`. The most recently added voters do not list each other, because
+    /// together they could form a second cluster.
     pub(in crate::cli) fn partners_of(&self, member: &Member) -> Vec<String> {
         let newest = self.members.iter().map(|member| member.batch).max().filter(|batch| *batch > 0);
         let is_newest = |voter: &Member| Some(voter.batch) == newest;
         let is_every_voter_new = self.voters().all(is_newest);
-        // A successor starts after the former voters have left, so it joins through the other new ones.
+        // A replacement starts after the former voters have left, so it must join through the other new voters.
         let lists_all = !self.is_voter(member) || !is_newest(member) || (is_every_voter_new && self.predecessor_of(member).is_some());
         let listed = self.voters().filter(|voter| lists_all || !is_newest(voter) || *voter == member);
         self.raft_addresses(listed.chain(self.pending.leaving.iter().filter(|_| is_every_voter_new)))
     }
 
-    /// The Raft addresses of the members, and of those that have not left yet.
+    /// Returns the Raft addresses of all members, including those that are still leaving.
     pub(in crate::cli) fn all_partners(&self) -> Vec<String> {
         self.raft_addresses(self.members.iter().chain(&self.pending.leaving))
     }
@@ -396,13 +397,13 @@ impl Cluster {
         addresses.filter(|address| seen.insert(address.clone())).collect()
     }
 
-    /// How many hosts Raft can lose.
+    /// Returns how many hosts can fail without Raft losing its majority.
     pub(in crate::cli) fn tolerated_losses(&self) -> usize {
         let majority = self.voters().count() / 2 + 1;
         tolerated_losses(self.voters().map(|voter| &voter.host), majority).unwrap_or(0)
     }
 
-    /// The `synchronous_node_count` with which the data survives what Raft survives.
+    /// Returns the `synchronous_node_count` with which the data survives as many host failures as Raft does.
     pub(in crate::cli) fn synchronous_count(&self) -> usize {
         let standbys = self.of_kind(Kind::Node).count().saturating_sub(1);
         self.tolerated_losses().min(standbys).max(1)
@@ -417,17 +418,22 @@ impl Cluster {
         self.store.as_ref().is_none_or(|store| ["etcd", "etcd3"].contains(&store.section.as_str()))
     }
 
-    /// An adopted server's users keep their passwords, so the agent gets users of its own there.
+    /// Returns the role names. An adopted server's users keep their passwords, so the agent gets separate users there.
     pub(in crate::cli) fn roles(&self) -> Roles {
-        const OWN: &str = "quorate_superuser";
+        const AGENT_SUPERUSER: &str = "quorate_superuser";
         if self.adopted.is_some() {
-            return Roles { administrator: OWN, superuser: OWN, replication: "quorate_replication", rewind: "quorate_rewind" };
+            return Roles {
+                administrator: AGENT_SUPERUSER,
+                superuser: AGENT_SUPERUSER,
+                replication: "quorate_replication",
+                rewind: "quorate_rewind",
+            };
         }
-        let superuser = if self.has_agent_superuser { OWN } else { "postgres" };
+        let superuser = if self.has_agent_superuser { AGENT_SUPERUSER } else { "postgres" };
         Roles { administrator: "postgres", superuser, replication: "replicator", rewind: "rewinder" }
     }
 
-    /// The secret settings that such a member needs, each with its file.
+    /// Returns the key and file name of each secret setting that a member of this `kind` needs.
     pub(in crate::cli) fn secrets(&self, kind: Kind) -> Vec<(String, String)> {
         let password = |section: &str, file: &str| (format!("{section}.password"), format!("{file}.password"));
         let mut secrets = match &self.store {
@@ -437,8 +443,8 @@ impl Cluster {
         match kind {
             Kind::Node => {
                 secrets.push(password("restapi.authentication", "rest"));
-                let of_superuser = if self.has_agent_superuser { "agent" } else { "superuser" };
-                secrets.push(password("postgresql.authentication.superuser", of_superuser));
+                let superuser_file = if self.has_agent_superuser { "agent" } else { "superuser" };
+                secrets.push(password("postgresql.authentication.superuser", superuser_file));
                 secrets.extend(["replication", "rewind"].map(|user| password(&format!("postgresql.authentication.{user}"), user)));
                 secrets.extend(self.has_agent_superuser.then(|| password("quorate.bootstrap_superuser", "superuser")));
             }
@@ -448,17 +454,17 @@ impl Cluster {
         secrets
     }
 
-    /// The files of which such a member gets a copy.
+    /// Returns the shared files that are copied to each member of this `kind`.
     pub(in crate::cli) fn shared_files(&self, kind: Kind) -> Vec<String> {
-        let of_store = self.store.iter().flat_map(|store| store.files.clone());
-        self.secrets(kind).into_iter().map(|(_, file)| file).chain(of_store).chain([CA_CERT.to_owned()]).collect()
+        let store_files = self.store.iter().flat_map(|store| store.files.clone());
+        self.secrets(kind).into_iter().map(|(_, file)| file).chain(store_files).chain([CA_CERT.to_owned()]).collect()
     }
 
     pub(in crate::cli) fn encrypts_backups(&self) -> bool {
         self.backups.as_ref().is_some_and(|repository| self.encrypted_repositories.iter().any(|encrypted| encrypted.may_be(repository)))
     }
 
-    /// The directory below which `member` writes, unless that is the directory of its configuration.
+    /// Returns the parent of the directories that `member` writes to, or `None` if it writes to the directory of its configuration.
     pub(in crate::cli) fn home_of(&self, member: &Member) -> Option<String> {
         let postgres = if self.bin_dir_of(member).starts_with("/usr/pgsql-") { "/var/lib/pgsql" } else { "/var/lib/postgresql" };
         match (member.data_dir.as_ref().or(self.data_dir.as_ref()), member.kind) {
@@ -469,7 +475,7 @@ impl Cluster {
         }
     }
 
-    /// The data directory of `node`, whose files are written to `path`.
+    /// Returns the data directory of `node`. `path` is the directory of its generated files.
     pub(in crate::cli) fn data_dir_of(&self, node: &Member, path: &str) -> String {
         match self.adopted_by(node) {
             Some(server) => server.data_dir.clone(),
@@ -482,13 +488,13 @@ impl Cluster {
     }
 
     pub(in crate::cli) fn adopted_by(&self, member: &Member) -> Option<&Adopted> {
-        // A replacement has the same name.
+        // A replacement has the same name, but a later batch.
         self.adopted.as_ref().filter(|server| server.node == member.name && member.batch == 0)
     }
 }
 
 impl Adopted {
-    /// The directory of its first socket.
+    /// Returns the server's first socket directory, if that is an absolute path.
     pub(in crate::cli) fn socket_dir(&self) -> Option<&str> {
         self.socket_dirs.as_ref()?.split(',').next().map(str::trim).filter(|first| first.starts_with('/'))
     }
@@ -514,13 +520,13 @@ impl Member {
         Identity { kind: self.kind, name: self.name.clone(), id: self.id.clone() }
     }
 
-    /// Whether the two cannot run at the same time, because they listen on the same port.
+    /// Whether the two members listen on the same port, and so cannot run at the same time.
     pub(in crate::cli) fn has_ports_of(&self, other: &Self) -> bool {
         self.host == other.host && self.offset == other.offset && (self.kind == Kind::Router) == (other.kind == Kind::Router)
     }
 
-    pub(in crate::cli) fn port(&self, first: u16) -> u32 {
-        u32::from(first) + u32::from(self.offset)
+    pub(in crate::cli) fn port(&self, first_port: u16) -> u32 {
+        u32::from(first_port) + u32::from(self.offset)
     }
 
     pub(in crate::cli) fn address(&self, first_port: u16) -> String {
@@ -529,17 +535,18 @@ impl Member {
 }
 
 impl Kind {
-    /// The file that its systemd unit reads.
+    /// Returns the name of the configuration file that the member's systemd unit reads.
     pub(in crate::cli) fn configuration(self) -> String {
         if self == Self::Node { "patroni.yml".to_owned() } else { format!("{self}.yml") }
     }
 
-    /// The file in which its agent records that it has been a member. A router keeps no state.
+    /// Returns the name of the file in which the member records that it has joined. A router keeps no state.
     pub(in crate::cli) fn member_file(self) -> Option<String> {
         (self != Self::Router).then(|| format!("{self}.member"))
     }
 
-    /// The name of its copy of a shared file. A witness runs as another user than a router in the same `/etc/quorate`.
+    /// Returns the name of the member's copy of a shared file. A witness needs separate copies, because it may share `/etc/quorate`
+    /// with a router that runs as another user.
     pub(in crate::cli) fn copy_of(self, file: &str) -> String {
         if self == Self::Witness { format!("witness-{file}") } else { file.to_owned() }
     }

@@ -1,4 +1,4 @@
-//! What the description has changed since `quorate deploy` last finished. Only a change that is recorded here removes or creates anything.
+//! The changes to the description since `quorate deploy` last finished. `deploy` creates or removes only what is recorded here.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +13,15 @@ pub(in crate::cli) struct Pending {
     /// Whether the cluster may not exist yet.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) is_creation: bool,
-    /// Whether the hosts may lack the last revision.
+    /// Whether the hosts may lack the latest revision.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) has_new_revision: bool,
-    /// The members that were added after the creation.
+    /// The members that were added after the first run of `quorate init`.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) joining: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) leaving: Vec<Member>,
-    /// The leaving members that may have been stopped or removed from Raft. The removal of any other can be withdrawn.
+    /// The leaving members that may have been stopped or removed from Raft. The removal of any other member can still be cancelled.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) may_have_left: BTreeSet<String>,
     /// The members that have a new address.
@@ -34,7 +34,7 @@ pub(in crate::cli) struct Pending {
     pub(in crate::cli) networks: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) has_new_repository: bool,
-    /// The repository from before that change.
+    /// The repository that was in use before the new one.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) former_repository: Option<Repository>,
     /// Whether the members may still have the former passwords.
@@ -46,7 +46,7 @@ pub(in crate::cli) struct Pending {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(in crate::cli) struct Renewal {
-    /// Unix time.
+    /// The time of the renewal, in Unix seconds.
     pub(in crate::cli) at: i64,
     pub(in crate::cli) days: u16,
 }
@@ -62,7 +62,8 @@ impl Pending {
 }
 
 impl Renewal {
-    /// Whether `later` only repeats this one. After half of the validity it does not, because the deployment may be unrecorded.
+    /// Whether `later` is only a repetition of this renewal. Once half of the validity period has passed, it counts as a new renewal,
+    /// because this one may have been deployed without that being recorded.
     pub(in crate::cli) fn is_repeated_by(self, later: Self) -> bool {
         const HALF_A_DAY: i64 = 12 * 60 * 60;
         self.days == later.days && later.at.saturating_sub(self.at) < i64::from(self.days) * HALF_A_DAY

@@ -12,13 +12,13 @@ use super::aws::{AwsSettings, KEYS_HINT, Variables};
 use super::is_default;
 use crate::cli::directory::{self, absolute};
 
-const EXAMPLE: &str = "hint: write a directory, or s3://BUCKET/PATH?region=REGION&credentials=FILE, optionally with endpoint=HOST:PORT \
+const URL_HINT: &str = "hint: write a directory, or s3://BUCKET/PATH?region=REGION&credentials=FILE, optionally with endpoint=HOST:PORT \
                        and cacert=FILE";
 
-/// The value of `credentials` for the hosts' instance role.
+/// The value of `credentials` that selects the hosts' instance role.
 const ROLE: &str = "role";
 
-/// It holds no secret.
+/// The location of a repository. Contains no secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(in crate::cli) enum Repository {
@@ -29,10 +29,10 @@ pub(in crate::cli) enum Repository {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(in crate::cli) struct Bucket {
     pub(in crate::cli) name: String,
-    /// It begins with a slash.
+    /// The path within the bucket, with a leading slash.
     pub(in crate::cli) path: String,
     pub(in crate::cli) region: String,
-    /// Absent for Amazon's service.
+    /// The endpoint of an S3-compatible service. `None` for Amazon S3.
     pub(in crate::cli) endpoint: Option<String>,
     has_own_ca: bool,
 }
@@ -41,11 +41,11 @@ pub(in crate::cli) struct Bucket {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(in crate::cli) struct Origin {
     pub(in crate::cli) repository: Repository,
-    /// The name of the former cluster, and so of its stanza.
+    /// The name of the former cluster, which is also the name of its stanza.
     pub(in crate::cli) cluster: String,
-    /// In UTC.
+    /// The recovery target time, in UTC.
     pub(in crate::cli) time: Option<String>,
-    /// Whether the new cluster may archive into a stanza that exists.
+    /// Whether the new cluster may archive into an existing stanza.
     pub(in crate::cli) may_reuse_stanza: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) timeline: Option<u32>,
@@ -54,7 +54,7 @@ pub(in crate::cli) struct Origin {
 }
 
 impl super::Cluster {
-    /// The target time of a recovery that has not been deployed.
+    /// Returns a message with the recovery's target time, if the recovery has not been deployed yet.
     pub(in crate::cli) fn recovery_remark(&self) -> Option<String> {
         let origin = self.origin.as_ref().filter(|_| self.pending.is_creation)?;
         let time = in_utc_with_age(origin.time.as_ref()?.parse().ok()?, jiff::Timestamp::now());
@@ -62,16 +62,16 @@ impl super::Cluster {
     }
 }
 
-/// The files with which a client reaches a repository.
+/// The credentials and CA certificate that a client needs for a repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::cli) struct Access {
-    /// Lines of pgBackRest's configuration, which are empty for an instance role. `None` if the user has named no credentials.
+    /// The keys as lines of pgBackRest's configuration. Empty for an instance role, and `None` if the user has given no credentials.
     pub(in crate::cli) keys: Option<String>,
     pub(in crate::cli) ca: Option<String>,
 }
 
 impl Repository {
-    /// Reads a directory's path or an S3 URL, and the files that it names. The variables of the AWS tools complete the URL.
+    /// Parses a directory path or an S3 URL, and reads the files that it names. The AWS environment variables supply missing settings.
     pub(in crate::cli) fn read(text: &str) -> Result<(Self, Access)> {
         Self::read_with(text, &|name| std::env::var(name).ok())
     }
@@ -82,10 +82,10 @@ impl Repository {
             ensure!(!Path::new(&path).is_file(), "{path} is not a directory");
             return Ok((Self::Directory(path), Access::default()));
         };
-        ensure!(scheme == "s3", "only directories and S3 are supported\n\n{EXAMPLE}");
+        ensure!(scheme == "s3", "only directories and S3 are supported\n\n{URL_HINT}");
         let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-        // The errors quote nothing, because the URL may hold a secret by mistake.
-        ensure!(!location.contains('@'), "the keys belong in a file, not in the URL\n\n{EXAMPLE}");
+        // The errors do not quote the URL, because it may contain a secret by mistake.
+        ensure!(!location.contains('@'), "the keys belong in a file, not in the URL\n\n{URL_HINT}");
         let (name, path) = location.split_once('/').unwrap_or((location, ""));
         let mut options: BTreeMap<String, String> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
         let credentials = options.remove("credentials");
@@ -102,21 +102,21 @@ impl Repository {
             endpoint: endpoint.map(|endpoint| endpoint.trim_start_matches("https://").trim_end_matches('/').to_owned()),
             has_own_ca: ca.is_some(),
         };
-        ensure!(options.is_empty(), "the URL has an unknown parameter\n\n{EXAMPLE}");
+        ensure!(options.is_empty(), "the URL has an unknown parameter\n\n{URL_HINT}");
         let repository = Self::S3(bucket);
         repository.check()?;
         let keys = if uses_role { Some(String::new()) } else { aws.keys()? };
         Ok((repository, Access { keys, ca }))
     }
 
-    /// The keys for a user who has named none: none for Amazon's service, whose hosts may have a role.
+    /// Returns the keys to use if the user has given none: empty for Amazon S3, where the hosts may have a role. Fails for other endpoints.
     pub(in crate::cli) fn default_keys(&self) -> Result<String> {
         let has_own_endpoint = matches!(self, Self::S3(bucket) if bucket.endpoint.is_some());
         ensure!(!has_own_endpoint, "the environment has no AWS_ACCESS_KEY_ID\n\n{KEYS_HINT}");
         Ok(String::new())
     }
 
-    /// Its values become lines of a configuration file.
+    /// Validates the values, because they are written into a configuration file.
     pub(in crate::cli) fn check(&self) -> Result<()> {
         let bucket = match self {
             Self::Directory(path) => {
@@ -126,14 +126,14 @@ impl Repository {
             Self::S3(bucket) => bucket,
         };
         let is_made_of =
-            |text: &str, signs: &str| !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || signs.contains(it));
+            |text: &str, symbols: &str| !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || symbols.contains(it));
         for (part, is_valid) in [
             ("bucket", is_made_of(&bucket.name, "-._")),
             ("path", is_made_of(&bucket.path, "-._/")),
             ("region", is_made_of(&bucket.region, "-._")),
             ("endpoint", bucket.endpoint.as_ref().is_none_or(|endpoint| is_made_of(endpoint.trim_start_matches("http://"), "-._:[]"))),
         ] {
-            ensure!(is_valid, "the URL's {part} is invalid\n\n{EXAMPLE}");
+            ensure!(is_valid, "the URL's {part} is invalid\n\n{URL_HINT}");
         }
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Repository {
         matches!(self, Self::S3(bucket) if bucket.has_own_ca)
     }
 
-    /// A server can have several names, so the endpoint does not tell two repositories apart.
+    /// Whether both may be the same repository. Ignores the endpoint, because one server can have several names.
     pub(in crate::cli) fn may_be(&self, other: &Self) -> bool {
         let resolved = |path: &str| std::fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
         match (self, other) {
@@ -156,7 +156,7 @@ impl Repository {
         }
     }
 
-    /// The clusters that have a stanza here, if this machine can list them.
+    /// Returns the clusters that have a stanza in the repository, if this machine can list them.
     pub(in crate::cli) fn visible_clusters(&self) -> Option<Vec<String>> {
         let entries = std::fs::read_dir(Path::new(self.directory()?).join("backup")).ok()?;
         let mut names = Vec::from_iter(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()));
@@ -178,15 +178,15 @@ impl fmt::Display for Repository {
 mod tests {
     use super::*;
 
-    /// The region, the endpoint and the keys.
+    /// Reads `url` with these environment `variables`, and formats the region, the endpoint and the keys.
     fn read(url: &str, variables: &str) -> Result<String> {
         let variable = |name: &str| variables.split(' ').find_map(|pair| Some(pair.strip_prefix(&format!("{name}="))?.to_owned()));
-        let (Repository::S3(bucket), access) = Repository::read_with(url, &variable)? else { panic!("{url} is a bucket") };
+        let (Repository::S3(bucket), access) = Repository::read_with(url, &variable)? else { panic!("{url} must parse as a bucket") };
         Ok(format!("{} {:?} {:?}", bucket.region, bucket.endpoint, access.keys.map(|keys| keys.replace("repo1-s3-", ""))))
     }
 
     #[test]
-    fn the_variables_of_the_aws_tools_complete_the_url() {
+    fn aws_variables_supply_settings_missing_from_url() {
         const KEYS: &str = "AWS_ACCESS_KEY_ID=ASIA1 AWS_SECRET_ACCESS_KEY=s";
         let temporary = format!("{KEYS} AWS_SESSION_TOKEN=t");
         for (url, variables, expected) in [
@@ -200,7 +200,7 @@ mod tests {
         ] {
             match (read(url, variables), expected) {
                 (Ok(found), Ok(expected)) => assert_eq!(found, expected),
-                (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{error}"),
+                (Err(error), Err(message)) => assert!(error.to_string().contains(message), "{error}"),
                 (found, _) => panic!("{url} {variables}: {found:?}"),
             }
         }

@@ -1,4 +1,4 @@
-//! The application of the demo: it writes numbered rows and remembers which commits were acknowledged.
+//! The demo's client application, which writes numbered rows and records which commits were acknowledged.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::node::{HOST, Node};
 
 const INITIAL_ROWS: i32 = 1000;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// Well below the ttl, so that one attempt cannot span a failover.
-const WRITE_LIMIT: Duration = Duration::from_secs(3);
-const QUERY_LIMIT: Duration = Duration::from_secs(30);
+/// The timeout of one write. It is well below `ttl`, so that one attempt cannot span a failover.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Writer {
     acknowledged: RefCell<Vec<i32>>,
@@ -31,14 +31,14 @@ impl Writer {
         Ok(Self { acknowledged: RefCell::new((1..=INITIAL_ROWS).collect()), latest: RefCell::default() })
     }
 
-    /// Offers each row to all nodes at once. Returns only if two of them accept the same row.
+    /// Tries to insert each row on all nodes concurrently. Returns only if two of them accept the same row.
     pub(super) async fn run(&self, nodes: &[Node]) -> Error {
         let mut sessions: Vec<Option<Client>> = nodes.iter().map(|_| None).collect();
         let mut id = INITIAL_ROWS;
         loop {
             id += 1;
             let attempts = nodes.iter().zip(&mut sessions).map(async |(node, session)| {
-                matches!(timeout(WRITE_LIMIT, insert(node, session, id)).await, Ok(Ok(true))).then_some(node.name.as_str())
+                matches!(timeout(WRITE_TIMEOUT, insert(node, session, id)).await, Ok(Ok(true))).then_some(node.name.as_str())
             });
             match join_all(attempts).await.into_iter().flatten().collect::<Vec<_>>()[..] {
                 [] => {}
@@ -71,7 +71,7 @@ impl Writer {
     }
 }
 
-/// Returns false on a standby. A session that fails or is cancelled is not reused.
+/// Inserts row `id`, or returns `false` on a standby. A session that fails or is cancelled is not reused.
 async fn insert(node: &Node, session: &mut Option<Client>, id: i32) -> Result<bool> {
     let client = match session.take() {
         Some(client) => client,
@@ -88,7 +88,7 @@ async fn insert(node: &Node, session: &mut Option<Client>, id: i32) -> Result<bo
 /// Runs one statement in a new session.
 pub(super) async fn query(node: &Node, statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
     let rows = async { anyhow::Ok(connect(node).await?.query(statement, parameters).await?) };
-    let rows = timeout(QUERY_LIMIT, rows).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let rows = timeout(QUERY_TIMEOUT, rows).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     rows.with_context(|| format!("`{statement}` failed on {}", node.name))
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Cluster<'a> {
     sandbox: &'a Sandbox,
     programs: Programs,
     nodes: [Node; 3],
-    /// For clients and for peers.
+    /// etcd's client port and peer port.
     etcd_ports: [u16; 2],
     /// The processes that must be running, by name.
     running: RefCell<BTreeMap<String, Child>>,
@@ -146,7 +146,7 @@ impl<'a> Cluster<'a> {
         sandbox::kill_all(&node.directory).await
     }
 
-    /// Repeats `probe` until it succeeds. Fails at once if an agent or etcd exits.
+    /// Repeats `probe` until it succeeds. Fails immediately if an agent or etcd exits.
     pub(super) async fn wait<T>(&self, what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         poll(what, async || match self.ensure_running() {
             Ok(()) => probe().await.map(Ok),
@@ -185,7 +185,7 @@ impl<'a> Cluster<'a> {
         .await
     }
 
-    /// The output of `quoratectl list`, once the store shows a cluster that can fail over: both replicas stream, and one is synchronous.
+    /// Waits until both replicas stream and one is synchronous, so the cluster can fail over. Returns the output of `quoratectl list`.
     pub(super) async fn wait_for_member_table(&self) -> Result<String> {
         self.wait("a synchronous standby", async || {
             let mut command = sandbox::confine(self.sandbox.program.command("quoratectl"), &self.nodes[0].directory);
@@ -198,12 +198,12 @@ impl<'a> Cluster<'a> {
         .await
     }
 
-    /// The URL of the first node's status page.
+    /// Returns the URL of the first node's status page.
     pub(super) fn status_page(&self) -> String {
         format!("http://{HOST}:{}/ui", self.nodes[0].rest_port)
     }
 
-    /// Commands to try while the cluster is up.
+    /// Returns example commands that the user can run while the cluster is up.
     pub(super) fn usage(&self) -> String {
         let Node { directory, password, rest_port, .. } = &self.nodes[0];
         let control = format!("{} -c {}", quoted(&self.sandbox.directory().join("quoratectl")), quoted(&directory.join(CONFIG)));
@@ -224,7 +224,7 @@ Press Ctrl-C to stop the cluster and remove its files."
         )
     }
 
-    /// The end of each log, for an error report: the files are removed with the sandbox.
+    /// Returns the last lines of each log for an error report, because the files are removed with the sandbox.
     pub(super) fn log_tails(&self) -> String {
         let tail = |name: &str| {
             let log = fs::read(self.sandbox.directory().join(name).join(LOG)).ok()?;
@@ -246,7 +246,7 @@ fn random_password() -> Result<String> {
     Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
 }
 
-/// A path as one shell argument.
+/// Quotes a path as one shell argument.
 fn quoted(path: &Path) -> String {
     let path = path.to_string_lossy();
     let is_plain = path.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character));

@@ -1,4 +1,4 @@
-//! What the demo needs from the machine: an unprivileged user and the programs to run.
+//! The demo's requirements on the machine: an unprivileged user and the programs to run.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -23,13 +23,13 @@ impl ThisProgram {
         if !Uid::effective().is_root() || file.metadata()?.permissions().mode() & 0o005 == 0o005 {
             return Ok(Self(file));
         }
-        // Root built it under a restrictive umask.
+        // Other users cannot run the file, as after a build by root with a restrictive umask. Use a copy in memory.
         let mut copy = File::from(memfd_create("quorate", MFdFlags::MFD_CLOEXEC)?);
         std::io::copy(&mut file, &mut copy)?;
         Ok(Self(copy))
     }
 
-    /// A command that runs it under the name `quorate` or `quoratectl`.
+    /// Returns a command that runs this executable under `name`, which is `quorate` or `quoratectl`.
     pub(super) fn command(&self, name: &str) -> Command {
         let mut command = Command::new(format!("/proc/self/fd/{}", self.0.as_raw_fd()));
         command.arg0(name);
@@ -57,7 +57,7 @@ pub(super) fn drop_privileges() -> Result<String> {
 pub(super) struct Programs {
     pub(super) bin_dir: PathBuf,
     pub(super) major: u32,
-    /// Absent with embedded Raft.
+    /// The path of etcd. `None` with embedded Raft.
     pub(super) etcd: Option<PathBuf>,
 }
 

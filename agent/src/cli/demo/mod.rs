@@ -23,8 +23,8 @@ use self::node::Node;
 use self::sandbox::Sandbox;
 use super::serve::Signals;
 
-/// The limit for each step. A step takes a few seconds on an idle machine.
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+/// The timeout of each step. A step takes a few seconds on an idle machine.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The options of `quorate demo`.
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ pub(crate) fn janitor() -> ExitCode {
 
 fn exit_code(result: Result<()>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
-    // The terminal may be gone.
+    // The terminal may have been closed.
     let _ = writeln!(io::stderr(), "error: {error:#}");
     ExitCode::FAILURE
 }
@@ -87,7 +87,7 @@ fn set_up_and_run(options: &Options) -> Result<()> {
     let result = runtime.block_on(async {
         let mut signals = Signals::listen()?;
         let cluster = Cluster::configure(&sandbox, programs)?;
-        let shown = async {
+        let demo = async {
             show_failover(&cluster, &report).await?;
             if !options.once {
                 print(cluster.usage())?;
@@ -96,7 +96,7 @@ fn set_up_and_run(options: &Options) -> Result<()> {
             anyhow::Ok(())
         };
         tokio::select! {
-            result = shown => return result.map_err(|error| anyhow!("{error:#}\n{}", cluster.log_tails())),
+            result = demo => return result.map_err(|error| anyhow!("{error:#}\n{}", cluster.log_tails())),
             () = signals.asked_to_stop() => {}
             _ = signals.hangup.recv() => {}
         }
@@ -151,7 +151,7 @@ async fn kill_and_rejoin(cluster: &Cluster<'_>, old: &Node, writer: &Writer, rep
     report.step(format_args!("restarted {}; it rejoined as a replica of {}", old.name, new.name))
 }
 
-/// Repeats `probe` until it succeeds. A timeout reports its last error.
+/// Repeats `probe` until it succeeds. On timeout, returns the probe's last error.
 async fn poll<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let mut last = anyhow!("no response");
     let attempts = async {
@@ -163,7 +163,7 @@ async fn poll<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Resul
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(STEP_LIMIT, attempts).await.map_err(|_| last.context(format!("timed out after {STEP_LIMIT:?} waiting for {what}")))
+    timeout(STEP_TIMEOUT, attempts).await.map_err(|_| last.context(format!("timed out after {STEP_TIMEOUT:?} waiting for {what}")))
 }
 
 /// Prints each step with the elapsed time.
@@ -177,7 +177,7 @@ impl Report {
     }
 }
 
-/// Unlike `println!`, does not panic on a closed pipe.
+/// Prints a line. Unlike `println!`, does not panic on a closed pipe.
 fn print(text: impl Display) -> Result<()> {
     writeln!(io::stdout(), "{text}").context("cannot write to standard output")
 }

@@ -1,7 +1,7 @@
 //! The temporary directory of the demo, and the processes that run in it.
 //!
 //! PostgreSQL and the lease guard outlive their parents by design. A separate janitor process therefore owns the directory. It waits
-//! for the end of a pipe from the demo, so it cleans up however the demo ends, including by SIGKILL.
+//! for EOF on a pipe from the demo, so it cleans up however the demo exits, including by SIGKILL.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -21,7 +21,7 @@ use super::host::ThisProgram;
 use super::{JANITOR, poll};
 
 /// The environment variable that marks a process of the demo. Its value is the directory of the node.
-const MARK: &str = "QUORATE_DEMO_NODE";
+const MARKER_VARIABLE: &str = "QUORATE_DEMO_NODE";
 
 /// The name of the PostgreSQL data directory inside the directory of a node.
 pub(super) const DATA: &str = "data";
@@ -38,12 +38,12 @@ impl Sandbox {
         command.arg(JANITOR).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let mut janitor = command.spawn().context("cannot start the cleanup process")?;
         let mut directory = String::new();
-        BufReader::new(janitor.stdout.take().expect("it is piped")).read_line(&mut directory)?;
+        BufReader::new(janitor.stdout.take().expect("stdout is piped")).read_line(&mut directory)?;
         ensure!(directory.pop() == Some('\n'), "the demo has no directory to run in\n\nhint: set TMPDIR to a writable directory");
         Ok(Self { program, directory, janitor })
     }
 
-    /// The path is valid UTF-8.
+    /// Returns the path of the directory, which is valid UTF-8.
     pub(super) fn directory(&self) -> &Path {
         Path::new(&self.directory)
     }
@@ -61,16 +61,16 @@ impl Sandbox {
 /// It inherits almost no environment: `PATRONI_*`, `PG*` or `ETCD_*` could point it at a real cluster.
 pub(super) fn confine(mut command: Command, directory: &Path) -> tokio::process::Command {
     let inherited = ["PATH", "LD_LIBRARY_PATH", "TZ"].into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
-    command.env_clear().envs(inherited).env("HOME", directory).env(MARK, directory);
+    command.env_clear().envs(inherited).env("HOME", directory).env(MARKER_VARIABLE, directory);
     command.current_dir(directory).stdin(Stdio::null()).process_group(0);
     command.into()
 }
 
-/// Creates the directory, prints its path, and cleans up when standard input ends.
+/// Creates the directory, prints its path, and cleans up at EOF on standard input.
 pub(super) fn janitor() -> Result<()> {
     SigSet::all().thread_block()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // The TMPDIR of root may be closed to the unprivileged user.
+    // Root's `TMPDIR` may be inaccessible to the unprivileged user.
     let directory =
         create_in(&std::env::temp_dir()).or_else(|_| create_in(Path::new("/tmp"))).context("cannot create a directory in /tmp")?;
     // An error on either pipe also means that the demo has ended.
@@ -97,7 +97,7 @@ pub(super) async fn kill_all(directory: &Path) -> Result<()> {
         let processes = fs::read_dir("/proc")?.flatten().filter(|entry| belongs_to(&entry.path(), directory));
         let pids: Vec<i32> = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
         for pid in &pids {
-            // It may have exited since.
+            // The process may have exited in the meantime.
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
         ensure!(pids.is_empty(), "still running: {pids:?}");
@@ -106,10 +106,11 @@ pub(super) async fn kill_all(directory: &Path) -> Result<()> {
     .await
 }
 
-/// The working directory alone is not enough: the user may have a shell there.
+/// Whether the demo started `process` in or below `directory`. The working directory is not enough: the user may have a shell there.
 fn belongs_to(process: &Path, directory: &Path) -> bool {
     let environment = fs::read(process.join("environ")).unwrap_or_default();
-    let mark = environment.split(|byte| *byte == 0).find_map(|variable| variable.strip_prefix(MARK.as_bytes())?.strip_prefix(b"="));
+    let mark =
+        environment.split(|byte| *byte == 0).find_map(|variable| variable.strip_prefix(MARKER_VARIABLE.as_bytes())?.strip_prefix(b"="));
     // PostgreSQL overwrites its environment with the process title.
     let is_backend = || {
         fs::read(process.join("comm")).is_ok_and(|name| name == b"postgres\n")

@@ -19,22 +19,22 @@ use crate::control::session::Session;
 use crate::control::{Client, Report};
 use crate::format::status_json::Status;
 
-/// The limit for one read of the store.
-const READ: Duration = Duration::from_secs(8);
-/// The states of a server that is making progress, however long that takes.
-const WORKING: [&str; 5] =
+/// The timeout for one read of the store.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+/// The states in which a server counts as making progress, however long they last.
+const WORKING_STATES: [&str; 5] =
     ["initializing new cluster", "running custom bootstrap script", "creating replica", "starting", "starting after custom bootstrap"];
 
 pub(super) struct Access {
     pub(super) config: LocalConfig,
-    /// Opened at the first use.
+    /// The cluster client, which is opened on first use.
     client: Option<Client>,
     #[cfg(feature = "raft")]
     raft: Option<crate::ctl::raft_nodes::RaftNodes>,
 }
 
 impl Access {
-    /// With the description's passwords, or with those before a pending rotation.
+    /// Uses the description's passwords or, if `is_former` is set, those from before a pending rotation.
     pub(super) fn new(description: &Description, registry: &Registry, is_former: bool) -> Result<Self> {
         let file = description.directory.path_of(CONTROL_TOOL);
         let mut config = LocalConfig::load(Some(file.as_ref()), Environment::empty())?.with_registry(registry.clone());
@@ -65,9 +65,9 @@ impl Access {
         Ok(self.client.insert(client).clone())
     }
 
-    /// Asks each member itself, because the key of a dead one stays for `ttl`.
+    /// Reads the state of the cluster. Queries each member directly, because the key of a dead member stays in the store for `ttl`.
     pub(super) async fn observe(&mut self) -> Result<Live, String> {
-        let client = self.client().await.map_err(|error| error.to_string())?.with_timeout(READ);
+        let client = self.client().await.map_err(|error| error.to_string())?.with_timeout(READ_TIMEOUT);
         let session = client.session();
         let view = session.cluster.view().await.map_err(|error| error.to_string())?;
         let (nodes, peers) = tokio::join!(join_all(view.members.iter().map(|member| node(session, member))), self.peers());
@@ -84,7 +84,7 @@ impl Access {
         use crate::ctl::raft_nodes::{members, votes};
 
         let Some(raft) = &self.raft else { return Ok(BTreeMap::new()) };
-        let view = raft.look(dcs_core::Deadline::after(READ)).await;
+        let view = raft.look(dcs_core::Deadline::after(READ_TIMEOUT)).await;
         let leader = view.leader().ok_or("Raft has no leader")?;
         let peer = |address: &str| {
             let is_connected = leader.address == address || leader.peers.iter().any(|peer| peer.address == address && peer.connected);
@@ -106,7 +106,7 @@ impl Access {
         Ok(self.client().await?.reload(node).await.map(drop)?)
     }
 
-    /// What the nodes' servers find wrong with these `parameters`, on top of the dynamic `config`.
+    /// Has the nodes' servers validate `parameters` on top of the dynamic `config`. Returns the problems that `config` alone does not have.
     pub(super) async fn review(&mut self, config: &Value, parameters: Map<String, Value>) -> Result<Vec<Mistake>> {
         let client = self.client().await?;
         let before = config.as_object().cloned().unwrap_or_default();
@@ -124,13 +124,13 @@ impl Access {
         Ok(self.client().await?.check().await)
     }
 
-    /// Runs a command of `quoratectl`, which prints its own progress. Returns its exit status.
-    pub(super) async fn run_unchecked(&self, words: &[String]) -> Result<u8> {
-        crate::ctl::run_line(&self.config, words).await.map_err(|failure| anyhow!("{failure}"))
+    /// Runs a `quoratectl` command, which prints its own progress. Returns its exit status.
+    pub(super) async fn run_unchecked(&self, arguments: &[String]) -> Result<u8> {
+        crate::ctl::run_line(&self.config, arguments).await.map_err(|failure| anyhow!("{failure}"))
     }
 
-    pub(super) async fn run(&self, words: &[String]) -> Result<()> {
-        ensure!(self.run_unchecked(words).await? == 0, "`quoratectl {}` failed", words.join(" "));
+    pub(super) async fn run(&self, arguments: &[String]) -> Result<()> {
+        ensure!(self.run_unchecked(arguments).await? == 0, "`quoratectl {}` failed", arguments.join(" "));
         Ok(())
     }
 }
@@ -142,7 +142,7 @@ async fn node(session: Session<'_>, member: &Member) -> Option<(String, Node)> {
         address: member.record.api_url.as_ref()?.split('/').nth(2)?.to_owned(),
         state: status.state().to_owned(),
         is_streaming: status.is_streaming(),
-        is_working: status.has_task() || WORKING.contains(&status.state()),
+        is_working: status.has_task() || WORKING_STATES.contains(&status.state()),
         position: status.replayed(),
         is_nofailover: tags.nofailover(),
         is_nostream: tags.nostream(),

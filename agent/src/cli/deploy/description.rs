@@ -20,14 +20,14 @@ use crate::cli::init::render::REPLICATION_LIMITS;
 use crate::cli::init::{self, DEFAULT_DAYS, RECORD};
 
 pub(super) struct Description {
-    /// It stays locked, so that no `quorate init` changes it meanwhile.
+    /// The cluster's directory. It stays locked, so that `quorate init` cannot change it during the deployment.
     pub(super) directory: Directory,
     pub(super) cluster: Cluster,
     bundles: BTreeMap<String, Bundle>,
     pub(super) remarks: Vec<String>,
 }
 
-/// The only directory of a cluster in or below the working directory.
+/// Returns the working directory if it describes a cluster, or else its only subdirectory that does.
 pub(super) fn find() -> Result<String> {
     let below = std::fs::read_dir(".")?.flatten().map(|entry| entry.path());
     let candidates = Vec::from_iter(below.filter(|path| path.join(init::CONTROL_TOOL).exists() && path.join(RECORD).exists()));
@@ -39,7 +39,7 @@ pub(super) fn find() -> Result<String> {
 }
 
 impl Description {
-    /// Reads the directory, after it has brought the members' files up to date with the own settings.
+    /// Updates the members' files with the current custom settings, and then reads the directory.
     pub(super) fn open(path: &str) -> Result<Self> {
         let mut directory = Directory::open(path)?;
         ensure!(
@@ -62,10 +62,10 @@ impl Description {
         self.save()
     }
 
-    /// Derives the applications' settings from the `ttl` of the dynamic `config`. Returns whether that has changed.
+    /// Updates the applications' connection settings for the `ttl` in the dynamic `config`. Returns whether `ttl` has changed.
     pub(super) fn follow_ttl(&mut self, config: &Value) -> Result<bool> {
         let ttl = values::int(&config["ttl"], None).and_then(|ttl| u16::try_from(ttl).ok()).unwrap_or(DEFAULT_TTL);
-        // A store without a configuration says nothing about it.
+        // An empty configuration does not mean that the default `ttl` is in effect.
         let is_empty = config.as_object().is_none_or(Map::is_empty);
         if is_empty || ttl == self.cluster.current_ttl() {
             return Ok(false);
@@ -75,7 +75,7 @@ impl Description {
         Ok(true)
     }
 
-    /// Records that these leaving members cannot simply stay any more.
+    /// Records which leaving members these `steps` stop or remove from Raft. Their removal can then no longer be cancelled.
     pub(super) fn begin_removal<'a>(&mut self, steps: impl IntoIterator<Item = &'a Step>) -> Result<()> {
         for step in steps {
             if let Step::Stop(member) | Step::RemoveVoter(member) = step {
@@ -102,13 +102,13 @@ impl Description {
         Ok(Resident { member: member.identity(), ca: self.directory.read(CA_CERT)? })
     }
 
-    /// The password in `file`, or the one before a pending rotation.
+    /// Returns the password in `file` or, if `is_former` is set, the one from before a pending rotation.
     pub(super) fn password(&self, file: &str, is_former: bool) -> Result<String> {
         let name = if is_former { format!("{file}{FORMER}") } else { file.to_owned() };
         Ok(self.directory.read(&name)?.trim_start_matches('\u{feff}').trim_matches(['\r', '\n']).to_owned())
     }
 
-    /// The parameters of PostgreSQL for which `deploy` restarts the servers. The user chooses the time for all others.
+    /// Returns the PostgreSQL parameters for which `deploy` restarts the servers. For all others, the user chooses when to restart.
     pub(super) fn parameters(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::from(["listen_addresses".to_owned()]);
         for settings in self.bundles.values().filter_map(|bundle| bundle.settings().ok()) {
@@ -121,7 +121,7 @@ impl Description {
         names
     }
 
-    /// The parameters of PostgreSQL in the own settings for all nodes, other than those that name the host's files.
+    /// Returns the PostgreSQL parameters in the custom settings for all nodes, except those that name a file or command on the host.
     pub(super) fn shared_parameters(&self) -> Result<Map<String, Value>> {
         let name = format!("{SETTINGS}/{}", Kind::Node.configuration());
         let settings = Syntax::Yaml.parse(&self.directory.read_if_present(&name)?.unwrap_or_default(), &name)?;
@@ -130,7 +130,7 @@ impl Description {
         Ok(parameters)
     }
 
-    /// Whether the description has an own setting `key` for this `file` of `member`.
+    /// Whether the description's custom settings for this `file` of `member` contain `key`.
     pub(super) fn sets(&self, member: &Member, file: &str, key: &str) -> bool {
         let layers = [Layer::All, Layer::Member].map(|layer| self.bundle(member).files.get(&layer.of(file)));
         let mut settings = layers.into_iter().flatten().filter_map(|text| Syntax::of(file)?.parse(text, file).ok());

@@ -1,4 +1,4 @@
-//! Carries out the steps of a plan. Before a member stops, its step looks at the cluster again.
+//! Executes the steps of a plan. Reads the cluster again before it stops a member.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use crate::cli::init::render::client_rule;
 use crate::console::prompt::Console;
 use crate::control::{Finding, Severity};
 
-const POLL: Duration = Duration::from_millis(500);
-/// How long a wait lasts for a state that needs no lengthy work.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout for a state change that needs no lengthy work.
 pub(super) const SETTLE: Duration = Duration::from_secs(60);
-/// How long a member may make no progress while it joins.
-const STALL: Duration = Duration::from_secs(300);
-/// How often an unchanged reason for a wait is shown.
-const REMINDER: Duration = Duration::from_secs(30);
-const MOST_SWITCHOVERS: usize = 3;
+/// How long a joining member may go without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often an unchanged reason for waiting is printed again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_SWITCHOVERS: usize = 3;
 
 pub(super) struct Executor<'a> {
     pub(super) description: Description,
@@ -37,26 +37,26 @@ pub(super) struct Executor<'a> {
     pub(super) earlier_findings: Vec<Finding>,
 }
 
-/// Paces a wait, and shows its reason.
+/// A polling loop's timer, which prints the reason for waiting.
 pub(super) struct ReportedWait {
-    limit: Duration,
+    timeout: Duration,
     since: Instant,
-    shown: (String, Instant),
+    last_printed: (String, Instant),
 }
 
 impl ReportedWait {
-    pub(super) fn new(limit: Duration) -> Self {
-        Self { limit, since: Instant::now(), shown: (String::new(), Instant::now()) }
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, since: Instant::now(), last_printed: (String::new(), Instant::now()) }
     }
 
-    /// Sleeps until the next look. After the limit, fails with `reason`.
+    /// Sleeps until the next poll. After the timeout, fails with `reason`.
     pub(super) async fn again(&mut self, reason: &str, console: &mut Console) -> Result<()> {
-        ensure!(self.since.elapsed() < self.limit, "{reason} (waited {} s)", self.limit.as_secs());
-        if self.shown.0 != reason || self.shown.1.elapsed() >= REMINDER {
+        ensure!(self.since.elapsed() < self.timeout, "{reason} (waited {} s)", self.timeout.as_secs());
+        if self.last_printed.0 != reason || self.last_printed.1.elapsed() >= REMINDER_INTERVAL {
             console.progress(&format!("      waiting: {reason}"));
-            self.shown = (reason.to_owned(), Instant::now());
+            self.last_printed = (reason.to_owned(), Instant::now());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         Ok(())
     }
 }
@@ -95,7 +95,7 @@ impl Executor<'_> {
         self.hosts.request(description, member, request).await.map(drop)
     }
 
-    /// The cluster, once it can be read.
+    /// Reads the state of the cluster, and retries until that succeeds or times out.
     pub(super) async fn look(&mut self) -> Result<Live> {
         let mut wait = ReportedWait::new(SETTLE);
         loop {
@@ -106,7 +106,8 @@ impl Executor<'_> {
         }
     }
 
-    /// A signal reports no result, and the REST API does. It also proves that the node has the description's password.
+    /// Reloads each node through the REST API, which unlike a signal returns a result. Success also proves that the node has the
+    /// description's password.
     async fn reload(&mut self) -> Result<()> {
         let mut wait = ReportedWait::new(SETTLE);
         let (live, cluster) = (self.look().await?, &self.description.cluster);
@@ -125,7 +126,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// The rules may also come from the nodes' own files, so this verifies them on the servers.
+    /// Adds the access rule for `network`, and verifies it on the servers, because the nodes' own files may override the rules.
     async fn admit(&mut self, network: &str) -> Result<()> {
         let is_described = self.description.cluster.client_networks.iter().any(|described| described == network);
         ensure!(is_described, "the description has no client network `{network}`\n\nhint: add it with `quorate init --client-network`");
@@ -161,9 +162,9 @@ impl Executor<'_> {
         self.access.run(&["restart", &self.description.cluster.name, "--rolling", "--pending", "--force"].map(String::from)).await
     }
 
-    /// A clone or recovery takes as long as the data require, so only a lack of progress ends the wait.
+    /// Waits until `member` has joined. The duration of a clone or recovery depends on the data, so only a lack of progress times out.
     async fn await_member(&mut self, member: &Member) -> Result<()> {
-        let mut wait = ReportedWait::new(STALL);
+        let mut wait = ReportedWait::new(STALL_TIMEOUT);
         let mut progress = Progress::default();
         loop {
             let mut reason = match self.access.observe().await {
@@ -176,7 +177,7 @@ impl Executor<'_> {
                     reason
                 }
             };
-            if progress.keeps_failing() || wait.since.elapsed() >= REMINDER {
+            if progress.keeps_failing() || wait.since.elapsed() >= REMINDER_INTERVAL {
                 reason += &self.findings_about(member).await;
             }
             let hint = format!("hint: read the log of {}, and check that its ports are open; its agent keeps trying", member.name);
@@ -185,7 +186,7 @@ impl Executor<'_> {
         }
     }
 
-    /// The critical findings of `quoratectl check`, and those about `member`.
+    /// Formats the critical findings of `quoratectl check`, and the findings about `member`.
     async fn findings_about(&mut self, member: &Member) -> String {
         let findings = self.access.check().await.map(|report| report.findings).unwrap_or_default();
         let relevant =
@@ -208,12 +209,12 @@ impl Executor<'_> {
                 return Ok(());
             }
             let candidate = successors[switchovers % successors.len()];
-            let words = ["switchover", &cluster.name, "--leader", &member.name, "--candidate", candidate, "--force"];
-            let outcome = self.access.run(&words.map(String::from)).await;
+            let arguments = ["switchover", &cluster.name, "--leader", &member.name, "--candidate", candidate, "--force"];
+            let outcome = self.access.run(&arguments.map(String::from)).await;
             switchovers += 1;
             wait = ReportedWait::new(SETTLE);
-            // An agent of an earlier version accepts only its synchronous standby, so every standby gets a turn.
-            let limit = MOST_SWITCHOVERS.max(successors.len());
+            // An agent of an earlier version accepts only its synchronous standby, so every standby is tried.
+            let limit = MAX_SWITCHOVERS.max(successors.len());
             match outcome {
                 Err(error) if switchovers >= limit => bail!("the primary has not moved away from {}: {error:#}", member.name),
                 Err(error) => wait.again(&format!("the switchover failed: {error:#}"), &mut self.console).await?,
@@ -222,12 +223,12 @@ impl Executor<'_> {
         }
     }
 
-    /// Remembers the critical findings from before the change.
+    /// Records the findings from before the change.
     pub(super) async fn note_findings(&mut self) {
         self.earlier_findings = self.access.check().await.map(|report| report.findings).unwrap_or_default();
     }
 
-    /// Fails on a new critical finding, unless it passes by itself just after the change.
+    /// Checks the cluster. Fails on a new critical finding, unless it clears shortly after the change.
     async fn check(&mut self) -> Result<()> {
         let mut wait = ReportedWait::new(SETTLE);
         let outcome = loop {
@@ -247,7 +248,7 @@ impl Executor<'_> {
     }
 }
 
-/// Whether `finding` is critical, and neither older than the change nor inherent in so small a cluster.
+/// Whether `finding` is critical, did not exist before the change, and is not unavoidable in a cluster of this size.
 pub(super) fn is_new_problem(finding: &Finding, earlier: &[Finding], cluster: &Cluster) -> bool {
     let is_inherent = match finding.code.as_str() {
         "store.quorum" => cluster.store.is_none() && cluster.tolerated_losses() == 0,
@@ -258,7 +259,7 @@ pub(super) fn is_new_problem(finding: &Finding, earlier: &[Finding], cluster: &C
     finding.severity == Severity::Critical && !is_inherent && !earlier.iter().any(is_same)
 }
 
-/// The key of a node that is gone stays for `ttl`.
+/// Whether `finding` reports a removed node as unreachable. That node's key stays in the store for `ttl`.
 fn is_about_removed_node(finding: &Finding, cluster: &Cluster) -> bool {
     let Some(name) = finding.member.as_ref().filter(|name| cluster.member(name).is_none()) else { return false };
     finding.code == "member.unreachable" && cluster.former_members.iter().any(|former| former.name == *name)

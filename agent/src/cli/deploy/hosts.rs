@@ -1,4 +1,4 @@
-//! The hosts of the members: behind SSH, on loopback, or out of reach.
+//! Sends requests to the members' hosts, through SSH or locally for loopback members, and tracks unreachable hosts.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use crate::console::prompt::Console;
 /// The reports of the members, and the presence of the leaving ones.
 pub(super) type Inspection = (BTreeMap<String, Report>, Vec<(Member, Presence)>);
 
-/// Each session holds a lock on its host until `deploy` ends.
+/// The sessions with the hosts. Each holds a lock on its host until `deploy` exits.
 #[derive(Default)]
 pub(super) struct Hosts {
-    /// By host and kind of member, or why the host cannot be reached.
+    /// The session for each host and member kind, or the reason why the host is unreachable.
     sessions: BTreeMap<(String, Kind), Result<Session, String>>,
 }
 
@@ -45,9 +45,9 @@ impl Hosts {
                      `quorate init {} --remove {name}`. If the change cannot wait for it, use --print",
                     cluster.name
                 ),
-                Err(Refusal::Unsupported(problem)) if cluster.members.contains(member) => bail!("{}: {problem}", place(member)),
-                Err(Refusal::Other(error)) => return Err(error).with_context(|| place(member)),
-                // A reinstalled host may lack Quorate. The plan refuses a member that still runs.
+                Err(Refusal::Unsupported(problem)) if cluster.members.contains(member) => bail!("{}: {problem}", member_and_host(member)),
+                Err(Refusal::Other(error)) => return Err(error).with_context(|| member_and_host(member)),
+                // A reinstalled host may not have Quorate. The planner refuses the change if the leaving member still runs.
                 Err(refusal) => Err(refusal.to_string().lines().next().unwrap_or_default().to_owned()),
             };
             hosts.sessions.insert((host.clone(), *kind), session);
@@ -55,18 +55,18 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Has every host verify itself. The error names all hosts that refuse.
+    /// Runs a dry run on every host. If any fail, the error lists all of them.
     pub(super) async fn inspect(&mut self, description: &Description) -> Result<Inspection> {
-        let (mut reports, mut refusals) = (BTreeMap::new(), Vec::new());
+        let (mut reports, mut errors) = (BTreeMap::new(), Vec::new());
         for member in &description.cluster.members {
             match self.request(description, member, Request::Inspect(description.bundle(member).clone())).await {
                 Ok(Response::Report(report)) => drop(reports.insert(member.name.clone(), report)),
-                Ok(_) => bail!("{} has another version of Quorate", place(member)),
-                Err(error) => refusals.push(format!("{error:#}")),
+                Ok(_) => bail!("{} has another version of Quorate", member_and_host(member)),
+                Err(error) => errors.push(format!("{error:#}")),
             }
         }
-        if !refusals.is_empty() {
-            bail!("{}", refusals.join("\n\nerror: "));
+        if !errors.is_empty() {
+            bail!("{}", errors.join("\n\nerror: "));
         }
         let mut leaving = Vec::new();
         for member in &description.cluster.pending.leaving {
@@ -82,12 +82,12 @@ impl Hosts {
         Ok((reports, leaving))
     }
 
-    /// The retention on the hosts of the leaving nodes that still run, by name.
+    /// Returns the backup retention configured on the host of each leaving node that still runs, by node name.
     pub(super) async fn leaving_retention(&mut self, description: &Description, leaving: &[(Member, Presence)]) -> Result<Retentions> {
         let mut retentions = Retentions::new();
         for (node, _) in leaving.iter().filter(|(member, presence)| member.kind == Kind::Node && *presence == Presence::Active) {
             let Response::Retention(retention) = self.request(description, node, Request::Retention).await? else {
-                bail!("{} has another version of Quorate", place(node));
+                bail!("{} has another version of Quorate", member_and_host(node));
             };
             retentions.extend(retention.map(|retention| (node.name.clone(), retention)));
         }
@@ -100,15 +100,15 @@ impl Hosts {
             Some(Ok(session)) => session.request(&request).await,
             _ => bail!("{} cannot be reached", member.host),
         };
-        response.with_context(|| place(member))
+        response.with_context(|| member_and_host(member))
     }
 }
 
-fn place(member: &Member) -> String {
+fn member_and_host(member: &Member) -> String {
     format!("{} on {}", member.name, member.host)
 }
 
-/// The state of the hosts, as far as the description and the cluster show it. `quorate apply` verifies each host later.
+/// Infers the state of the hosts from the description and the cluster, without logging in. `quorate apply` verifies each host later.
 pub(super) fn assume(cluster: &Cluster, live: Option<&Live>) -> Inspection {
     let pending = &cluster.pending;
     let responds = |member: &Member| live.is_some_and(|live| live.responds(cluster, member));

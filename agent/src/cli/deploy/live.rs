@@ -1,4 +1,4 @@
-//! The observed state of the running cluster, and whether it can spare a member. Pure.
+//! The observed state of the running cluster, and the rules for when a member can be stopped safely. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ pub(super) struct Live {
     pub(super) leader: Option<String>,
     /// The nodes whose agents respond.
     pub(super) nodes: BTreeMap<String, Node>,
-    /// The members of Raft by address. Empty with an external store.
+    /// The Raft members, by address. Empty with an external store.
     pub(super) peers: BTreeMap<String, Peer>,
     /// The dynamic configuration.
     pub(super) config: Value,
@@ -21,7 +21,7 @@ pub(super) struct Live {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
-    /// The address of its REST API.
+    /// The address of the node's REST API.
     pub(super) address: String,
     pub(super) state: String,
     pub(super) is_streaming: bool,
@@ -41,7 +41,7 @@ pub(super) struct Peer {
     pub(super) responds: bool,
 }
 
-/// Why a member stops.
+/// The reason for stopping a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Restart,
@@ -59,18 +59,18 @@ impl Live {
         values::switch(&self.config[switch])
     }
 
-    /// The leader, if its server runs.
+    /// Returns the leader, if its PostgreSQL server is running.
     pub(super) fn primary(&self) -> Option<&str> {
         self.leader.as_deref().filter(|leader| self.nodes.get(*leader).is_some_and(Node::is_running))
     }
 
-    /// The node of `member`. A replacement has its predecessor's name, and only the address tells the two apart.
+    /// Returns the observed node of `member`. A replacement has its predecessor's name, so only the address distinguishes the two.
     pub(super) fn node(&self, cluster: &Cluster, member: &Member) -> Option<&Node> {
         let node = self.nodes.get(&member.name).filter(|_| member.kind == Kind::Node)?;
         let is_at_address = |member: &Member| node.address == member.address(cluster.ports.rest);
-        let mut namesakes = cluster.members.iter().chain(&cluster.pending.leaving).filter(|other| other.name == member.name);
-        // An own setting may give it an address that the description lacks.
-        (is_at_address(member) || !namesakes.any(is_at_address)).then_some(node)
+        let mut same_name_members = cluster.members.iter().chain(&cluster.pending.leaving).filter(|other| other.name == member.name);
+        // A custom setting may give the node an address that is not in the description.
+        (is_at_address(member) || !same_name_members.any(is_at_address)).then_some(node)
     }
 
     pub(super) fn peer(&self, cluster: &Cluster, member: &Member) -> Option<Peer> {
@@ -85,7 +85,7 @@ impl Live {
         self.peers.values().filter(|peer| peer.is_voter).count()
     }
 
-    /// What `member` lacks to be a full member.
+    /// Returns the reason why `member` has not fully joined yet, or `None` if it has.
     pub(super) fn missing_to_join(&self, cluster: &Cluster, member: &Member) -> Option<String> {
         let name = &member.name;
         if cluster.is_voter(member) && !self.peer(cluster, member).is_some_and(|peer| peer.is_voter && peer.responds) {
@@ -98,7 +98,7 @@ impl Live {
         if !node.is_running() {
             return Some(format!("{name} is in the state `{}`", node.state));
         }
-        // A delayed standby streams only after its replay.
+        // A delayed standby starts streaming only after it has replayed the WAL that it has.
         let needs_no_stream = node.is_nostream || node.is_nofailover || self.leader.as_ref() == Some(name);
         (!node.is_streaming && !needs_no_stream).then(|| format!("{name} does not stream yet"))
     }
@@ -107,16 +107,17 @@ impl Live {
         self.primary() == Some(&member.name) && self.node(cluster, member).is_some()
     }
 
-    /// The standbys that can take over from `member`, best first. Applications may not know a new node yet.
+    /// Returns the standbys that can take over from `member`, best first. New nodes rank lower, because applications may not know them.
     pub(super) fn successors(&self, cluster: &Cluster, member: &Member) -> Vec<&str> {
-        let able = self.nodes.iter().filter(|(name, node)| **name != member.name && node.is_streaming && !node.is_nofailover);
-        let mut names = Vec::from_iter(able.map(|(name, _)| name.as_str()));
+        let eligible = self.nodes.iter().filter(|(name, node)| **name != member.name && node.is_streaming && !node.is_nofailover);
+        let mut names = Vec::from_iter(eligible.map(|(name, _)| name.as_str()));
         let is_staying = |name: &str| cluster.member(name).is_some_and(|member| self.node(cluster, member).is_some());
         names.sort_by_key(|name| (!is_staying(name), cluster.pending.joining.contains(*name)));
         names
     }
 
-    /// Why stopping `member` would cost the cluster its data, its writes or its majority. The primary must move away first.
+    /// Returns the reason why stopping `member` would lose data, block writes or break Raft's majority, if any. Assumes that a primary
+    /// switches over before it stops.
     pub(super) fn obstacle(&self, cluster: &Cluster, member: &Member, purpose: Purpose) -> Option<String> {
         self.obstacle_in_data(cluster, member, purpose).or_else(|| self.obstacle_in_raft(cluster, member, purpose))
     }
@@ -142,7 +143,7 @@ impl Live {
             return None;
         }
         let (address, described) = (cluster.raft_address(member), cluster.all_partners());
-        // A member with a new address may still vote under one that the description has forgotten.
+        // A member that has moved may still vote under its old address, which is no longer in the description.
         let may_be_member = |peer: &String| *peer == address || (!self.peers.contains_key(&address) && !described.contains(peer));
         let responding = Vec::from_iter(self.peers.iter().filter(|(_, peer)| peer.is_voter && peer.responds).map(|(address, _)| address));
         if !responding.iter().any(|peer| may_be_member(peer)) {
@@ -157,18 +158,18 @@ impl Live {
         (others < needed).then(|| format!("without {}, only {others} of Raft's {voters} voters would run", member.name))
     }
 
-    /// One of two voters is no majority, so the other must still run while it is removed.
+    /// Whether `member` must be removed from Raft before it stops. With two voters, the other one alone is no majority.
     pub(super) fn leaves_raft_first(&self, cluster: &Cluster, member: &Member) -> bool {
         self.voters() == 2 && self.must_leave_raft(cluster, member)
     }
 
-    /// A new voter at the same address replaces the former one by itself.
+    /// Whether `member` must be removed from Raft explicitly. A new voter at the same address replaces the former one automatically.
     pub(super) fn must_leave_raft(&self, cluster: &Cluster, member: &Member) -> bool {
         let address = cluster.raft_address(member);
         self.peer(cluster, member).is_some() && cluster.voters().all(|voter| cluster.raft_address(voter) != address)
     }
 
-    /// The expected state once `member` has joined.
+    /// Updates the state to what is expected once `member` has joined.
     pub(super) fn assume_joined(&mut self, cluster: &Cluster, member: &Member) {
         if cluster.is_voter(member) {
             self.peers.insert(cluster.raft_address(member), Peer { is_voter: true, responds: true });
@@ -180,7 +181,7 @@ impl Live {
         }
     }
 
-    /// The expected state once `member` has handed over and stopped.
+    /// Updates the state to what is expected once `member` has switched over and stopped.
     pub(super) fn assume_stopped(&mut self, cluster: &Cluster, member: &Member) {
         if self.is_led_by(cluster, member) {
             self.leader = self.successors(cluster, member).first().map(|name| (*name).to_owned());

@@ -19,18 +19,18 @@ use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, Retention};
 use crate::cli::cluster::{Adopted, Kind, Member};
 use crate::control::session::Wait;
 
-/// The limit for a router to write PgBouncer's databases.
-const ROUTER_START: Duration = Duration::from_secs(60);
+/// The timeout for a router to write PgBouncer's list of databases.
+const ROUTER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Local<'a> {
+struct LocalMember<'a> {
     description: &'a Description,
     member: &'a Member,
     path: PathBuf,
 }
 
-/// Does what `quorate apply` does on a host.
+/// Executes `request` for a loopback member, as `quorate apply` does on a host.
 pub(super) async fn execute(description: &Description, member: &Member, request: Request) -> Result<Response> {
-    let local = Local { description, member, path: description.directory.path_of(&member.name).into() };
+    let local = LocalMember { description, member, path: description.directory.path_of(&member.name).into() };
     match request {
         Request::Inspect(_) => return Ok(Response::Report(local.report())),
         Request::Find(_) => return Ok(Response::Found(!local.processes().is_empty())),
@@ -47,13 +47,13 @@ pub(super) async fn execute(description: &Description, member: &Member, request:
     Ok(Response::Done)
 }
 
-/// PostgreSQL refuses to run as root.
+/// Returns the user that runs the members. For root this is `postgres`, because PostgreSQL refuses to run as root.
 fn user() -> Result<User> {
     let found = if Uid::effective().is_root() { User::from_name("postgres") } else { User::from_uid(Uid::effective()) };
     found?.context("there is no user to run PostgreSQL\n\nhint: run this command as another user than root")
 }
 
-impl Local<'_> {
+impl LocalMember<'_> {
     fn report(&self) -> Report {
         let (pending, name) = (&self.description.cluster.pending, &self.member.name);
         let is_running = !self.processes().is_empty();
@@ -65,7 +65,7 @@ impl Local<'_> {
             is_new,
             is_running,
             changes: Vec::from_iter(reloads.then(|| "reload".to_owned())),
-            // An agent of this version replaces the file with that retention.
+            // An agent of this version would have replaced the file that holds the retention.
             is_outdated: is_running && self.retention().is_some(),
             retention: self.retention(),
             needs_restart: is_running && pending.moved.contains(name),
@@ -75,23 +75,23 @@ impl Local<'_> {
         }
     }
 
-    /// The member's own retention, while it has the backup scripts of an earlier version.
+    /// Returns the backup retention configured for the member, if it still has the backup scripts of an earlier version.
     fn retention(&self) -> Option<Retention> {
         let text = fs::read_to_string(self.path.join(CONFIGURATION)).ok().filter(|text| pgbackrest::is_installed_copy(text))?;
         Some(pgbackrest::retention_in(&text, CONFIGURATION).unwrap_or(Retention::Forever))
     }
 
-    /// The processes that run the member's files, however they were started.
+    /// Returns the processes that run with the member's configuration files, however they were started.
     fn processes(&self) -> Vec<Pid> {
         let files = [self.member.kind.configuration(), "pgbouncer.ini".to_owned()];
         let files = Vec::from_iter(files.iter().filter_map(|file| self.path.join(file).canonicalize().ok()));
         let runs_member = |process: &Path| {
             let line = fs::read_to_string(process.join("cmdline")).ok()?;
-            let words = Vec::from_iter(line.split_terminator('\0'));
-            let program = Path::new(words.first()?).file_name()?;
-            let is_service =
-                ["quorate", "pgbouncer"].iter().any(|name| program == *name) && words.iter().all(|word| !word.starts_with("--"));
-            Some(is_service && files.contains(&process.join("cwd").join(words.last()?).canonicalize().ok()?))
+            let arguments = Vec::from_iter(line.split_terminator('\0'));
+            let program = Path::new(arguments.first()?).file_name()?;
+            let is_service = ["quorate", "pgbouncer"].iter().any(|name| program == *name)
+                && arguments.iter().all(|argument| !argument.starts_with("--"));
+            Some(is_service && files.contains(&process.join("cwd").join(arguments.last()?).canonicalize().ok()?))
         };
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
         let found = all.filter(|entry| runs_member(&entry.path()) == Some(true));
@@ -104,7 +104,7 @@ impl Local<'_> {
 
     async fn stop(&self) -> Result<()> {
         self.signal(Signal::SIGTERM)?;
-        // The shutdown checkpoint takes as long as the data require.
+        // No timeout, because the duration of the shutdown checkpoint depends on the data.
         let wait = Wait::new(Duration::MAX);
         while !self.processes().is_empty() {
             wait.again("it has not stopped").await?;
@@ -113,14 +113,14 @@ impl Local<'_> {
     }
 
     async fn prepare_repository(&self, bundle: &Bundle) -> Result<()> {
-        let user = self.hand_over(bundle).await?;
+        let user = self.chown_directories(bundle).await?;
         repository::ensure_pgbackrest()?;
         repository::ensure_shared(&bundle.manifest, &user).await?;
         repository::ensure_usable(&bundle.manifest, &user, &self.path, self.report().is_running).await
     }
 
-    /// Gives the member's directories to the user that runs it.
-    async fn hand_over(&self, bundle: &Bundle) -> Result<User> {
+    /// Makes the user that runs the member the owner of its directories. Returns that user.
+    async fn chown_directories(&self, bundle: &Bundle) -> Result<User> {
         let user = user()?;
         if Uid::effective().is_root() {
             let home = bundle.manifest.home.iter().map(PathBuf::from);
@@ -133,13 +133,13 @@ impl Local<'_> {
     }
 
     async fn install(&self, bundle: &Bundle) -> Result<()> {
-        let user = self.hand_over(bundle).await?;
+        let user = self.chown_directories(bundle).await?;
         let is_running = |server: &&Adopted| Path::new(&server.data_dir).join("postmaster.pid").exists();
         if let Some(server) = bundle.manifest.adopted.as_ref().filter(is_running) {
             if let Some(script) = servers::users_script(bundle, server, &user).await? {
                 servers::create_users(script, server, &user).await?;
             }
-            // Debian's tools would otherwise start the server beside its agent.
+            // Debian's tools would otherwise start the server independently of the agent.
             let start_conf = Path::new(&server.config_dir).join("start.conf");
             if start_conf.exists() {
                 fs::write(start_conf, "manual\n")?;
@@ -163,7 +163,7 @@ impl Local<'_> {
         if kind != Kind::Router {
             return Ok(());
         }
-        let wait = Wait::new(ROUTER_START);
+        let wait = Wait::new(ROUTER_START_TIMEOUT);
         while !self.path.join("databases.ini").exists() {
             wait.again(format!("the router has not started; see {}", self.path.join("log").display())).await?;
         }
@@ -172,7 +172,7 @@ impl Local<'_> {
         pgbouncer::raise_file_limit_of(self.spawn(pooler, "pgbouncer.log")?, &user()?).await
     }
 
-    /// The process outlives this one, and Ctrl-C does not reach it. Returns its PID.
+    /// Starts a process that outlives this one and does not receive Ctrl-C. Returns its PID.
     fn spawn(&self, mut command: std::process::Command, log: &str) -> Result<u32> {
         let log = File::options().append(true).create(true).open(self.path.join(log))?;
         if Uid::effective().is_root() {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   description ──────────────────┐
-//!   hosts (ssh, apply --dry-run) ─┼─► plan ─► show, ask ─► execute
+//!   hosts (ssh, apply --dry-run) ─┼─► plan ─► show, confirm ─► execute
 //!   cluster (store, REST, Raft) ──┘      └──► --print
 //! ```
 
@@ -38,10 +38,10 @@ use crate::cli::cluster::SETTINGS;
 use crate::cli::directory::absolute;
 use crate::console::prompt::Console;
 
-/// A change needs a further plan if the cluster cannot be read at first, and another if it replaces every voter.
-const MOST_PLANS: usize = 4;
+/// The maximum number of plans per run. One more is needed if the cluster is unreadable at first, and another to replace every voter.
+const MAX_PLANS: usize = 4;
 
-const REMOVED: &str = "A removed member keeps its data and the cluster's passwords: erase it, or rotate the passwords. \
+const REMOVAL_NOTE: &str = "A removed member keeps its data and the cluster's passwords: erase it, or rotate the passwords. \
                        `quoratectl check` reports a removed node as `member.missing` until its slot expires.";
 
 #[derive(Debug, clap::Args)]
@@ -82,7 +82,7 @@ pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
         return print(&mut executor).await;
     }
     executor.hosts = Hosts::connect(&executor.description.cluster, &mut executor.console).await?;
-    // Every step can be repeated, and a host finishes the request that it has.
+    // An interruption is safe: every step can be repeated, and a host finishes its current request.
     tokio::select! {
         outcome = deploy(&mut executor, options) => outcome,
         Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted\n\nhint: the same command finishes the change; do not delay that during a rotation of passwords"),
@@ -92,7 +92,7 @@ pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
 async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
     let pending = executor.description.cluster.pending.clone();
     let name = executor.description.cluster.name.clone();
-    for round in 0..MOST_PLANS {
+    for round in 0..MAX_PLANS {
         let (hosts, leaving) = executor.hosts.inspect(&executor.description).await?;
         let is_creating = executor.description.cluster.pending.is_creation && hosts.values().any(|host| host.is_new);
         let live = match hosts.values().any(|host| host.is_running) {
@@ -103,7 +103,7 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
         let observed = Observed { hosts, leaving, leaving_retention, live };
         let mut plan = plan::plan(&executor.description, &observed)?;
         plan.remarks.extend(try_parameters(executor, &observed).await?);
-        executor.console.write(&shown(&name, &plan, &observed))?;
+        executor.console.write(&format_plan(&name, &plan, &observed))?;
         if options.dry_run {
             return Ok(());
         }
@@ -111,12 +111,12 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
             return show_connections(executor, false).await;
         }
         let is_harmless = |step: &Step| matches!(step, Step::Apply(_) | Step::Reload | Step::Finish | Step::Check);
-        let is_agreed = options.force || (round > 0 && plan.steps.iter().all(is_harmless));
-        if !is_agreed {
-            let answer = executor.console.confirm("Carry out this plan?").await;
-            ensure!(answer.unwrap_or(false), "the plan was not confirmed\n\nhint: in a script, pass --force");
+        let is_approved = options.force || (round > 0 && plan.steps.iter().all(is_harmless));
+        if !is_approved {
+            let confirmed = executor.console.confirm("Carry out this plan?").await;
+            ensure!(confirmed.unwrap_or(false), "the plan was not confirmed\n\nhint: in a script, pass --force");
         }
-        // The members have the former passwords until that step.
+        // The members still have the former passwords until `SetPasswords` has run.
         executor.access = Access::new(&executor.description, executor.registry, plan.steps.contains(&Step::SetPasswords))?;
         if observed.live.is_ok() && !executor.description.cluster.pending.is_creation {
             executor.note_findings().await;
@@ -126,7 +126,7 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
             let has_new_hosts = pending.is_creation || pending.changes_members() || !pending.moved.is_empty();
             show_connections(executor, has_new_hosts || !pending.databases.is_empty()).await?;
             if !pending.leaving.is_empty() {
-                executor.console.line(REMOVED)?;
+                executor.console.line(REMOVAL_NOTE)?;
             }
             return Ok(executor.console.line(format!("\nDeployed: {name} matches its description"))?);
         }
@@ -134,7 +134,7 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
     bail!("the hosts keep changing\n\nhint: check that no other tool writes to /etc/quorate")
 }
 
-/// Prints the applications' settings if they `have_changed`, or if the cluster has another `ttl` than they assume.
+/// Prints the applications' connection settings if they `have_changed`, or if the cluster's `ttl` differs from the one they assume.
 async fn show_connections(executor: &mut Executor<'_>, have_changed: bool) -> Result<()> {
     let config = executor.access.observe().await.map(|live| live.config).unwrap_or_default();
     let has_new_ttl = follow_ttl(executor, &config)?;
@@ -145,7 +145,7 @@ async fn show_connections(executor: &mut Executor<'_>, have_changed: bool) -> Re
     Ok(())
 }
 
-/// Returns whether `ttl` has changed.
+/// Updates the connection settings for the cluster's `ttl`, and reports a change. Returns whether `ttl` has changed.
 fn follow_ttl(executor: &mut Executor<'_>, config: &serde_json::Value) -> Result<bool> {
     if !executor.description.follow_ttl(config)? {
         return Ok(false);
@@ -158,13 +158,13 @@ fn follow_ttl(executor: &mut Executor<'_>, config: &serde_json::Value) -> Result
 async fn execute_all(executor: &mut Executor<'_>, plan: &Plan) -> Result<()> {
     for (step, number) in plan.steps.iter().zip(1..) {
         executor.console.line(format!("[{number}/{}] {step}", plan.steps.len()))?;
-        let resumption = "Once that is corrected, the same command continues from here.";
-        executor.execute(step).await.map_err(|error| anyhow!("{error:#}\n\n{resumption}"))?;
+        let resume_hint = "Once that is corrected, the same command continues from here.";
+        executor.execute(step).await.map_err(|error| anyhow!("{error:#}\n\n{resume_hint}"))?;
     }
     Ok(())
 }
 
-/// Reads the cluster. If `may_wait`, a store or primary that is just changing its leader gets the time for that.
+/// Reads the state of the cluster. If `may_wait` is set, waits for a leader election in the store or a failover to finish.
 async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<Live, String>> {
     let pending = executor.description.cluster.pending.clone();
     if pending.has_new_passwords {
@@ -189,7 +189,7 @@ async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<L
     }
 }
 
-/// Has the running servers try changed parameters. Refuses an invalid one, and returns the warnings.
+/// Has the running servers validate changed parameters. Fails on an invalid one, and otherwise returns the warnings.
 async fn try_parameters(executor: &mut Executor<'_>, observed: &Observed) -> Result<Vec<String>> {
     let parameters = executor.description.shared_parameters()?;
     let Ok(live) = &observed.live else { return Ok(Vec::new()) };
@@ -207,7 +207,7 @@ async fn try_parameters(executor: &mut Executor<'_>, observed: &Observed) -> Res
     Ok(mistakes.iter().map(|mistake| format!("warning: {path}: {}", mistake.text)).collect())
 }
 
-fn shown(name: &str, plan: &Plan, observed: &Observed) -> String {
+fn format_plan(name: &str, plan: &Plan, observed: &Observed) -> String {
     let mut lines = vec![match plan.steps.len() {
         0 => format!("Nothing to do: {name} matches its description"),
         _ if observed.hosts.values().all(|host| host.is_new) => format!("Plan for the new cluster {name}:"),
@@ -217,7 +217,7 @@ fn shown(name: &str, plan: &Plan, observed: &Observed) -> String {
         lines.push(format!("{number:>3}. {step}"));
         let (Step::Apply(member) | Step::Install(member)) = step else { continue };
         let Some(host) = observed.hosts.get(&member.name).filter(|host| host.is_new == matches!(step, Step::Install(_))) else { continue };
-        // A new member has a dozen files.
+        // Omit the files of a new member, which has about a dozen.
         let changes = host.changes.iter().filter(|change| !(host.is_new && change.starts_with("create ") && change.contains('.')));
         lines.extend(changes.map(|change| format!("       {change}")));
     }
@@ -225,7 +225,7 @@ fn shown(name: &str, plan: &Plan, observed: &Observed) -> String {
     lines.join("\n") + "\n"
 }
 
-/// The plan for hosts that cannot be inspected.
+/// Makes a plan without inspecting the hosts.
 async fn assumed_plan(executor: &mut Executor<'_>) -> Result<Plan> {
     let may_wait = !executor.description.cluster.pending.is_creation;
     let live = observe(executor, may_wait).await?;
@@ -264,7 +264,7 @@ async fn execute_one(executor: &mut Executor<'_>, text: &str) -> Result<()> {
     Ok(executor.console.line(format!("Done: {step}"))?)
 }
 
-/// The description forgets the leaving members and the former passwords, so the cluster must not have them any more.
+/// Fails unless the pending change is in effect. `Finish` requires this, because it discards the leaving members and former passwords.
 async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
     let live = executor.look().await?;
     let cluster = &executor.description.cluster;
@@ -283,7 +283,7 @@ async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
         sql::ensure_admitted(&executor.description, network.parse()?).await?;
     }
     if pending.has_new_passwords {
-        // The nodes accept a reload only with the new REST password, so they have the others too.
+        // A node accepts the reload only with the new REST password, which proves that it has the other new passwords too.
         executor.execute(&Step::Reload).await?;
         executor.execute(&Step::SetPasswords).await?;
     }

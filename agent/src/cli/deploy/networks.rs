@@ -1,4 +1,4 @@
-//! Admits a further client network in the dynamic configuration, and checks a server's rules for it. Pure.
+//! Adds the access rule for a client network to the dynamic configuration, and checks a server's rules for that network. No I/O.
 
 use anyhow::{Result, bail};
 use ipnet::IpNet;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::cli::init::render::{client_rule, last_rule};
 
-/// Returns the rules of a server's `pg_hba.conf`, as one JSON array of [`Rule`].
+/// The query for the rules of a server's `pg_hba.conf`, as one JSON array of [`Rule`].
 pub(super) const RULES: &str = "SELECT coalesce(json_agg(r ORDER BY line_number), '[]') FROM pg_hba_file_rules r";
 
 /// A row of `pg_hba_file_rules`. An invalid line has only its number and its error.
@@ -24,28 +24,28 @@ pub(super) struct Rule {
     error: Option<String>,
 }
 
-/// The access rules of `config` with one for `network`. `None` if they have it, or if the files are not managed there: a list with
-/// only this rule would replace all of `pg_hba.conf`.
+/// Returns the access rules of `config` with a rule for `network` added. Returns `None` if that rule exists, or if `config` has no
+/// rules: a list with only the new rule would replace all of `pg_hba.conf`.
 pub(super) fn with_rule_for(network: IpNet, config: &Value) -> Option<Vec<Value>> {
     let mut rules = config["postgresql"]["pg_hba"].as_array().filter(|rules| !rules.is_empty())?.clone();
     let new = client_rule(&network.to_string());
     // PostgreSQL uses the first rule that matches. The new one must not override any narrower restriction.
-    let position = rules.iter().position(|rule| is_catch_all(&fields(rule), network)).unwrap_or(rules.len());
-    if rules[..position].iter().any(|rule| fields(rule) == new) {
+    let position = rules.iter().position(|rule| is_catch_all(&normalize(rule), network)).unwrap_or(rules.len());
+    if rules[..position].iter().any(|rule| normalize(rule) == new) {
         return None;
     }
     rules.insert(position, new.into());
     Some(rules)
 }
 
-/// Whether `rule` refuses a password alone from every address of `network`'s family.
+/// Whether `rule` rejects password-only logins from every address in the family of `network`.
 fn is_catch_all(rule: &str, network: IpNet) -> bool {
     let ["host" | "hostssl", "all", "all", address, "reject"] = Vec::from_iter(rule.split(' '))[..] else { return rule == last_rule() };
     address == "all" || address.parse().is_ok_and(|range: IpNet| range.prefix_len() == 0 && range.contains(&network))
 }
 
-/// A rule without its comment, and with one blank between fields.
-fn fields(rule: &Value) -> String {
+/// Returns a rule without its comment, and with single spaces between its fields.
+fn normalize(rule: &Value) -> String {
     let rule = rule.as_str().unwrap_or_default();
     Vec::from_iter(rule.split('#').next().unwrap_or(rule).split_whitespace()).join(" ")
 }
@@ -58,10 +58,10 @@ pub(super) fn ensure_admitted(network: IpNet, rules: &[Rule]) -> Result<()> {
     }
     for rule in rules.iter().filter(|rule| rule.applies_to(network)) {
         let is_for_everyone = is_only(rule.database.as_deref(), "all") && is_only(rule.user_name.as_deref(), "all");
-        let is_own_rule = rule.range() == Some(network) && !is_only(rule.database.as_deref(), "replication");
+        let is_exact_rule = rule.range() == Some(network) && !is_only(rule.database.as_deref(), "replication");
         let rejects = rule.auth_method.as_deref() == Some("reject");
         let needs_certificate = rule.options.iter().flatten().any(|option| option.starts_with("clientcert"));
-        if is_own_rule && !rejects {
+        if is_exact_rule && !rejects {
             return Ok(());
         }
         if is_for_everyone && (rejects || needs_certificate) {
@@ -75,7 +75,7 @@ pub(super) fn ensure_admitted(network: IpNet, rules: &[Rule]) -> Result<()> {
 }
 
 impl Rule {
-    /// Whether it matches TLS connections from all of `network`.
+    /// Whether the rule matches TLS connections from all of `network`.
     fn applies_to(&self, network: IpNet) -> bool {
         let covers = self.address.as_deref() == Some("all") || self.range().is_some_and(|range| range.contains(&network));
         covers && matches!(self.r#type.as_deref(), Some("host" | "hostssl"))
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_precedes_only_those_that_refuse_all_clients() {
+    fn new_rule_is_inserted_before_first_catch_all() {
         let (new, last) = ("hostssl all all 10.1.0.0/16 scram-sha-256", "hostssl all all all scram-sha-256 clientcert=verify-ca");
         let (ban, ldap) = ("host all all 10.1.0.7/32 reject", "host all all 0.0.0.0/0 ldap");
         let (no_ipv4, no_ipv6) = ("host all all 0.0.0.0/0 reject", "host all all ::/0 reject");
@@ -120,23 +120,23 @@ mod tests {
     }
 
     #[test]
-    fn first_rule_for_the_whole_network_decides() {
+    fn first_rule_covering_network_decides_access() {
         let rule = |kind: &str, database: &str, range: &str, method: &str| {
             let range: IpNet = range.parse().unwrap();
             json!({"line_number": 4, "type": kind, "database": [database], "user_name": ["all"], "address": range.addr(),
                    "netmask": range.netmask(), "auth_method": method})
         };
-        let own = rule("hostssl", "all", "10.1.0.0/16", "scram-sha-256");
+        let exact = rule("hostssl", "all", "10.1.0.0/16", "scram-sha-256");
         let last = json!({"line_number": 9, "type": "hostssl", "database": ["all"], "user_name": ["all"], "address": "all",
                           "auth_method": "scram-sha-256", "options": ["clientcert=verify-ca"]});
         for (rules, expected) in [
-            (json!([rule("host", "all", "10.1.0.7/32", "reject"), rule("host", "all", "::/0", "reject"), own, last]), ""),
+            (json!([rule("host", "all", "10.1.0.7/32", "reject"), rule("host", "all", "::/0", "reject"), exact, last]), ""),
             (json!([rule("hostnossl", "all", "0.0.0.0/0", "reject"), rule("host", "all", "10.0.0.0/8", "md5")]), ""),
             (json!([rule("host", "shop", "10.1.0.0/16", "md5"), last]), ""),
-            (json!([rule("host", "all", "10.0.0.0/8", "reject"), own]), "line 4 refuses"),
-            (json!([last, own]), "line 9 refuses"),
+            (json!([rule("host", "all", "10.0.0.0/8", "reject"), exact]), "line 4 refuses"),
+            (json!([last, exact]), "line 9 refuses"),
             (json!([rule("host", "replication", "10.1.0.0/16", "md5")]), "no line admits"),
-            (json!([own, {"line_number": 7, "error": "end-of-line"}]), "line 7 is invalid"),
+            (json!([exact, {"line_number": 7, "error": "end-of-line"}]), "line 7 is invalid"),
         ] {
             let parsed: Vec<Rule> = serde_json::from_value(rules.clone()).unwrap();
             let reason = ensure_admitted(network(), &parsed).err().map(|error| error.to_string()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Plans the steps from the observed state to the description. Pure, so the next run plans the rest of an interrupted one.
+//! Plans the steps from the observed state to the description. No I/O or stored state, so the next run resumes an interrupted one.
 //!
 //! New credentials come first, because the cluster may be unreachable without them. New members join before others leave, and members
 //! stop one at a time.
@@ -22,28 +22,28 @@ use crate::cli::cluster::{Cluster, Kind, Member};
 use crate::cli::init::backup::render::SCHEDULE;
 use crate::cli::init::render::{DEFAULT_REPLICATION_LIMIT, REPLICATION_LIMITS, replication_limit};
 
-/// A clone takes one WAL sender more than a standby, and one more stays for other consumers.
+/// The WAL senders needed beyond one per node: a clone uses one more than a standby, and one is reserved for other consumers.
 const SPARE_SENDERS: usize = 2;
 
 #[derive(Clone, Debug)]
 pub(super) struct Observed {
-    /// What `quorate apply --dry-run` reports for each member.
+    /// The report of `quorate apply --dry-run` for each member.
     pub(super) hosts: BTreeMap<String, Report>,
     pub(super) leaving: Vec<(Member, Presence)>,
     pub(super) leaving_retention: Retentions,
-    /// The cluster, or why it cannot be read.
+    /// The state of the cluster, or the reason why it cannot be read.
     pub(super) live: Result<Live, String>,
 }
 
-/// The own retention of each node that has one.
+/// The backup retention of each node that has one configured on its host.
 pub(super) type Retentions = BTreeMap<String, Retention>;
 
-/// Whether a leaving member is on its host.
+/// Whether a leaving member is still active on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     Active,
     Absent,
-    /// Why the host cannot be reached.
+    /// The host is unreachable for this reason.
     Unknown(String),
 }
 
@@ -57,8 +57,8 @@ pub(super) fn plan(description: &Description, observed: &Observed) -> Result<Pla
     let cluster = &description.cluster;
     let mut planner = Planner { description, cluster, pending: &cluster.pending, observed, plan: Plan::default() };
     planner.ensure_one_version()?;
-    planner.compare_own_settings()?;
-    // New members must not create a second database beside a node that has one and is merely down.
+    planner.compare_local_settings()?;
+    // New members must not create a second database while a node that has data is only down.
     let may_exist = match &observed.live {
         Ok(live) => live.leader.is_some(),
         Err(_) => planner.members(|host| !host.is_new && host.version.is_some()).next().is_some(),
@@ -98,11 +98,11 @@ impl<'a> Planner<'a> {
         self.plan.steps.extend(members.into_iter().cloned().map(step));
     }
 
-    /// A standby must have the major version of its primary.
+    /// Fails if a new node would run a different major version, because a standby must match its primary.
     fn ensure_one_version(&self) -> Result<()> {
         let version = |member: &'a Member| Some((&member.name, self.observed.hosts.get(&member.name)?.version?));
-        let of_data = self.members(|host| !host.is_new).filter_map(version).max_by_key(|(_, version)| *version);
-        let Some((first, expected)) = of_data.or_else(|| self.new_members().find_map(version)) else { return Ok(()) };
+        let newest_existing = self.members(|host| !host.is_new).filter_map(version).max_by_key(|(_, version)| *version);
+        let Some((first, expected)) = newest_existing.or_else(|| self.new_members().find_map(version)) else { return Ok(()) };
         let Some((name, found)) = self.new_members().filter_map(version).find(|(_, version)| *version != expected) else { return Ok(()) };
         bail!(
             "{name} would run PostgreSQL {found}, but {first} has version {expected}\n\n\
@@ -110,14 +110,15 @@ impl<'a> Planner<'a> {
         )
     }
 
-    /// A new node gets only the description's settings. With another location or cipher, it could not use the backups.
-    fn compare_own_settings(&mut self) -> Result<()> {
+    /// Reports host-local settings that a new member would lack, because it gets only the description's settings. Fails for repository
+    /// options: with a different location or cipher, a new node could not use the backups.
+    fn compare_local_settings(&mut self) -> Result<()> {
         for new in self.new_members() {
-            let own = self.observed.hosts.get(&new.name).map_or(&[][..], |host| &host.local_settings);
+            let new_settings = self.observed.hosts.get(&new.name).map_or(&[][..], |host| &host.local_settings);
             for other in self.members(|host| !host.is_new).filter(|other| other.kind == new.kind) {
                 let is_missing = |setting: &&(String, String)| {
-                    let is_in_policy = setting.1.contains("retention-full");
-                    !is_in_policy && !own.contains(setting) && !self.description.sets(new, &setting.0, &setting.1)
+                    let is_retention = setting.1.contains("retention-full");
+                    !is_retention && !new_settings.contains(setting) && !self.description.sets(new, &setting.0, &setting.1)
                 };
                 let missing = Vec::from_iter(self.observed.hosts[&other.name].local_settings.iter().filter(is_missing));
                 if let Some((file, key)) = missing.iter().find(|(file, key)| file == CONFIGURATION && key.contains(".repo")) {
@@ -146,7 +147,7 @@ impl<'a> Planner<'a> {
         );
         self.prepare_repository();
         self.add_each(self.members(|host| !host.is_new && !host.changes.is_empty()), Step::Apply);
-        // The adopted server comes last. It can then lead at once, because the store has a majority, and is down for one restart only.
+        // The adopted server comes last. The store then has a majority, so it leads immediately and is down for only one restart.
         let mut first_members = Vec::from_iter(self.new_members().filter(|member| member.batch == 0));
         first_members.sort_by_key(|member| self.cluster.adopted_by(member).is_some());
         self.add_each(first_members, Step::Install);
@@ -159,7 +160,7 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Without a view of the cluster, only the steps that may restore it are safe.
+    /// Plans for a cluster that cannot be read. Only the steps that may restore access are safe then.
     fn restore_access(&mut self, reason: &str) -> Result<()> {
         ensure!(
             self.members(|host| !host.is_new).any(|member| member.kind == Kind::Node),
@@ -195,7 +196,7 @@ impl<'a> Planner<'a> {
         for member in self.members(|host| host.needs_restart) {
             self.restart(member, &mut live)?;
         }
-        self.bring_parameters_into_effect(&live);
+        self.apply_parameters(&live);
         self.remove_scripts();
         self.change_members(&mut live)?;
         if self.pending.has_new_repository && !self.pending.is_creation {
@@ -205,15 +206,15 @@ impl<'a> Planner<'a> {
             self.add(Step::Backup);
         }
         self.ensure_not_paused(&live)?;
-        self.remark_on_absentees(&live);
-        self.remark_on_networks(&live);
+        self.report_stopped_and_unknown_members(&live);
+        self.report_missing_network_rules(&live);
         if !self.pending.is_empty() || !self.plan.steps.is_empty() {
             self.finish();
         }
         Ok(())
     }
 
-    /// The nodes' files would silently override an archive in the dynamic configuration.
+    /// Fails if the dynamic configuration sets up an archive, which the nodes' backup settings would silently override.
     fn ensure_no_other_archive(&self, live: &Live) -> Result<()> {
         if !self.pending.has_new_repository || self.pending.is_creation {
             return Ok(());
@@ -229,9 +230,9 @@ impl<'a> Planner<'a> {
     }
 
     fn ensure_not_paused(&self, live: &Live) -> Result<()> {
-        let needs_the_agents = |step: &Step| matches!(step, Step::Install(_) | Step::Release(..) | Step::Backup);
+        let needs_agents = |step: &Step| matches!(step, Step::Install(_) | Step::Release(..) | Step::Backup);
         ensure!(
-            !live.is_set("pause") || !self.plan.steps.iter().any(needs_the_agents),
+            !live.is_set("pause") || !self.plan.steps.iter().any(needs_agents),
             "the cluster is in maintenance mode, and this change needs its agents\n\nhint: run `quoratectl resume` or `quoratectl start` first"
         );
         Ok(())
@@ -277,7 +278,7 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn bring_parameters_into_effect(&mut self, live: &Live) {
+    fn apply_parameters(&mut self, live: &Live) {
         let raises_limits = self.raise_replication_limits(live);
         let parameters = self.description.parameters();
         let is_due = live.nodes.values().any(|node| !node.pending.is_disjoint(&parameters));
@@ -298,7 +299,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Each standby needs a WAL sender and a slot. Returns whether the present limits are too low.
+    /// Raises the limits on WAL senders and slots if needed, because each standby uses one of each. Returns whether they were too low.
     fn raise_replication_limits(&mut self, live: &Live) -> bool {
         if !self.new_members().any(|member| member.kind == Kind::Node) {
             return false;
@@ -313,8 +314,8 @@ impl<'a> Planner<'a> {
         !too_low.is_empty()
     }
 
-    /// `deploy` starts only new members, and removes only those that are leaving.
-    fn remark_on_absentees(&mut self, live: &Live) {
+    /// Reports stopped members and unknown nodes, which `deploy` leaves alone. It starts only new members, and removes only leaving ones.
+    fn report_stopped_and_unknown_members(&mut self, live: &Live) {
         for member in self.members(|host| !host.is_new && !host.is_running) {
             self.plan.remarks.push(format!("{} is stopped, and stays so until you start its service.", member.name));
         }
@@ -323,8 +324,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The user may have removed a rule on purpose, so only a new network gets one.
-    fn remark_on_networks(&mut self, live: &Live) {
+    /// Reports existing client networks that have no access rule. The user may have removed it on purpose, so only new networks get one.
+    fn report_missing_network_rules(&mut self, live: &Live) {
         for network in self.cluster.client_networks.iter().filter(|network| !self.pending.networks.contains(*network)) {
             if network.parse().is_ok_and(|range| networks::with_rule_for(range, &live.config).is_some()) {
                 self.plan.remarks.push(format!(
@@ -342,7 +343,7 @@ impl<'a> Planner<'a> {
             self.add(Step::Finish);
         }
         self.plan.remarks.extend(self.cluster.recovery_remark());
-        // Its files no longer have the recovery.
+        // After `Finish`, the files of the node that recovered no longer include the recovery settings, so they are installed again.
         if self.pending.is_creation && self.cluster.origin.is_some() {
             self.add_each(self.cluster.members.iter().filter(|member| member.is_founder), Step::Apply);
         }

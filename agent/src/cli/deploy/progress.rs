@@ -1,9 +1,9 @@
-//! Judges whether a member that joins makes progress. Pure.
+//! Tracks whether a joining member makes progress. No I/O.
 
 use super::live::Live;
 
-/// A clone and a start each end once. A node whose work ends this often keeps failing.
-const MOST_ATTEMPTS: u32 = 8;
+/// The number of ended attempts at which a node counts as failing repeatedly. A successful join has only one clone and one start.
+const MAX_ATTEMPTS: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -19,7 +19,7 @@ impl Progress {
         // Without a primary, the member waits for the node that creates the cluster.
         let is_cluster_being_created = live.primary().is_none() && live.nodes.values().any(|other| other.is_working);
         let is_working = is_cluster_being_created || node.is_some_and(|node| node.is_working);
-        // A busy host may miss a request during a long clone. That ends no attempt.
+        // A busy host may miss a request during a long clone, which does not count as the end of an attempt.
         let Some(node) = node else { return is_working };
         if self.was_working && !is_working {
             self.attempts += 1;
@@ -30,6 +30,6 @@ impl Progress {
     }
 
     pub(super) fn keeps_failing(&self) -> bool {
-        self.attempts >= MOST_ATTEMPTS
+        self.attempts >= MAX_ATTEMPTS
     }
 }

@@ -1,4 +1,4 @@
-//! The steps that run statements on the servers, as the agent's superuser. The user may have changed the password of `postgres`.
+//! The steps that run SQL on the servers. They log in as the agent's superuser, because the user may have changed the `postgres` password.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use super::description::Description;
 use super::networks;
 use crate::cli::cluster::{Cluster, Database, Kind, Member, Roles};
 
-const CONNECT: Duration = Duration::from_secs(10);
-/// The limit for a statement. A commit waits for a standby, and `CREATE DATABASE` may wait for a checkpoint.
-const STATEMENT: Duration = Duration::from_secs(1800);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a statement. A commit waits for a standby, and `CREATE DATABASE` may wait for a checkpoint.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 struct Server {
     inquiry: Inquiry,
@@ -33,15 +33,15 @@ impl Server {
         let options = files.into_iter().map(|(option, file)| (option.to_owned(), description.directory.path_of(file)));
         let options = options.chain([("sslmode".to_owned(), "verify-full".to_owned())]).collect();
         let address = ConnUrl { host: node.host.clone(), port: node.port(cluster.ports.postgresql).try_into()?, dbname: None };
-        let deadline = Deadline::after(CONNECT);
+        let deadline = Deadline::after(CONNECT_TIMEOUT);
         let connect = async {
             let mut inquiry = Inquiry::open_with(&address, &login, &options, deadline).await?;
             inquiry.is_in_recovery(deadline).await.map(|is_standby| Self { inquiry, is_primary: !is_standby })
         };
-        connect.await.map_err(|refusal| anyhow!("{}: {refusal}", node.name))
+        connect.await.map_err(|error| anyhow!("{}: {error}", node.name))
     }
 
-    /// The primary, or else any standby.
+    /// Connects to the primary, or to any standby if there is none.
     async fn find(description: &Description, is_former: bool) -> Result<Self> {
         let (mut standby, mut problems) = (None, Vec::new());
         for node in description.cluster.of_kind(Kind::Node) {
@@ -54,21 +54,22 @@ impl Server {
         standby.with_context(|| format!("cannot log in to PostgreSQL: {}", problems.join("; ")))
     }
 
-    /// The first value of the result, if it has a row.
-    async fn ask(&mut self, statements: &str) -> Result<Option<String>> {
-        let answer = tokio::time::timeout(STATEMENT, self.inquiry.ask(statements)).await.ok().context("PostgreSQL does not respond")??;
-        Ok(answer.and_then(|answer| answer.rows.into_iter().next()?.into_iter().next()?))
+    /// Runs `statements`, and returns the first value of the first row, if any.
+    async fn query_value(&mut self, statements: &str) -> Result<Option<String>> {
+        let result =
+            tokio::time::timeout(STATEMENT_TIMEOUT, self.inquiry.ask(statements)).await.ok().context("PostgreSQL does not respond")??;
+        Ok(result.and_then(|result| result.rows.into_iter().next()?.into_iter().next()?))
     }
 
     async fn has_database(&mut self, name: &str) -> Result<bool> {
-        Ok(self.ask(&format!("SELECT 1 FROM pg_database WHERE datname = '{}'", name.replace('\'', "''"))).await?.is_some())
+        Ok(self.query_value(&format!("SELECT 1 FROM pg_database WHERE datname = '{}'", name.replace('\'', "''"))).await?.is_some())
     }
 
     async fn change(&mut self, statements: &str) -> Result<()> {
         ensure!(self.is_primary, "found no primary\n\nhint: `quoratectl check` shows why");
-        // The statements hold password verifiers.
-        self.ask("SET log_statement = none; SET log_min_duration_statement = -1; SET statement_timeout = 0").await?;
-        self.ask(statements).await.map(drop)
+        // Disable statement logging, because the statements contain password verifiers.
+        self.query_value("SET log_statement = none; SET log_min_duration_statement = -1; SET statement_timeout = 0").await?;
+        self.query_value(statements).await.map(drop)
     }
 }
 
@@ -80,13 +81,13 @@ pub(super) async fn has_database(description: &Description, name: &str) -> Resul
     Server::find(description, false).await?.has_database(name).await
 }
 
-/// Fails unless the `pg_hba.conf` of each node that responds admits `network`. Returns why the other nodes cannot be asked.
+/// Fails unless the `pg_hba.conf` of each reachable node admits `network`. Returns the connection errors of the other nodes.
 pub(super) async fn ensure_admitted(description: &Description, network: IpNet) -> Result<Vec<String>> {
     let (mut verified, mut problems) = (0, Vec::new());
     for node in description.cluster.of_kind(Kind::Node) {
         match Server::connect(description, node, false).await {
             Ok(mut server) => {
-                let rules: Vec<_> = serde_json::from_str(&server.ask(networks::RULES).await?.unwrap_or_default())?;
+                let rules: Vec<_> = serde_json::from_str(&server.query_value(networks::RULES).await?.unwrap_or_default())?;
                 networks::ensure_admitted(network, &rules).with_context(|| format!("pg_hba.conf on {}", node.name))?;
                 verified += 1;
             }
@@ -97,14 +98,15 @@ pub(super) async fn ensure_admitted(description: &Description, network: IpNet) -
     Ok(problems)
 }
 
-/// A login with the new password does not prove that it is set, because an access rule may not ask for one. So this always sets them.
+/// Sets the new passwords in PostgreSQL. Does so even if a login with the new password succeeds, because an access rule may not
+/// check the password.
 pub(super) async fn set_passwords(description: &Description) -> Result<()> {
     let cluster = &description.cluster;
     if !cluster.pending.has_new_passwords {
         return Ok(());
     }
     let mut server = match Server::find(description, false).await {
-        // A standby cluster gets them from its main cluster.
+        // A standby cluster receives the passwords from its main cluster.
         Ok(server) if !server.is_primary => return Ok(()),
         Ok(server) => server,
         Err(_) => Server::find(description, true).await?,
@@ -126,16 +128,17 @@ pub(super) async fn set_passwords(description: &Description) -> Result<()> {
     server.change(&statements).await
 }
 
-/// Creates a database and its owner. Leaves an existing one of another origin alone, and returns a remark in that case.
+/// Creates a database and its owner. If either exists and was not created from this description, changes nothing and returns a message.
 pub(super) async fn create_database(description: &Description, name: &str) -> Result<Option<String>> {
     let found = description.cluster.databases.iter().find(|database| database.name == name);
     let database @ Database { verifier, .. } = found.with_context(|| format!("the description has no database `{name}`"))?;
     let mut server = Server::find(description, false).await?;
-    let has_own_password =
-        server.ask(&format!("SELECT rolpassword IS NOT DISTINCT FROM '{verifier}' FROM pg_authid WHERE rolname = '{name}'")).await?;
+    let has_expected_password = server
+        .query_value(&format!("SELECT rolpassword IS NOT DISTINCT FROM '{verifier}' FROM pg_authid WHERE rolname = '{name}'"))
+        .await?;
     let has_database = server.has_database(name).await?;
     let [create_role, create_database] = database.statements();
-    match (has_own_password.as_deref(), has_database) {
+    match (has_expected_password.as_deref(), has_database) {
         (Some("t"), true) => {}
         (Some("t"), false) => server.change(&create_database).await?,
         (None, false) => {

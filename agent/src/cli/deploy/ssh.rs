@@ -14,27 +14,28 @@ use crate::cli::apply::session::{HEARTBEAT, MARK, PROTOCOL, Request, Response};
 use crate::cli::cluster::Kind;
 use crate::console::prompt::Console;
 
-/// These end the connection to a dead host. Everything else is left to the user's configuration.
-const OPTIONS: [&str; 4] = ["-T", "-oConnectTimeout=15", "-oServerAliveInterval=10", "-oServerAliveCountMax=6"];
-/// The limit for a login, during which `ssh` may ask the user something.
-const LOGIN: Duration = Duration::from_secs(300);
-/// The limit for a request that neither starts nor stops a server.
-const INSPECTION: Duration = Duration::from_secs(600);
+/// The options that close the connection to a dead host. Everything else is left to the user's SSH configuration.
+const SSH_OPTIONS: [&str; 4] = ["-T", "-oConnectTimeout=15", "-oServerAliveInterval=10", "-oServerAliveCountMax=6"];
+/// The timeout for a login, during which `ssh` may prompt the user.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The timeout for a request that neither starts nor stops a server.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// The exit status of `ssh` for its own errors.
 const SSH_FAILED: i32 = 255;
-/// The longest line that is read at once, and the most that is kept of a host's messages, in bytes.
+/// The maximum length of a line that is read at once, in bytes.
 const MAX_LINE: u64 = 4 << 20;
+/// The approximate amount of a host's other output that is kept for error messages, in bytes.
 const MAX_MESSAGES: usize = 4096;
 
 const NOT_INSTALLED: &str = "quorate-is-missing";
 const PROMPT: &str = "quorate-needs-a-password";
 
-/// Why a session has not begun.
+/// The reason why a session could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("ssh failed: {0}")]
     Unreachable(String),
-    /// Quorate is missing there, or too old.
+    /// Quorate is not installed on the host, or is too old.
     #[error("{0}")]
     Unsupported(&'static str),
     #[error("{0:#}")]
@@ -47,22 +48,23 @@ pub(super) struct Session {
     output: BufReader<ChildStdout>,
     /// The output other than responses.
     messages: String,
-    /// The heartbeat, and the reader of the messages of `ssh`.
+    /// The task that writes requests and heartbeats.
     _writer: JoinSet<()>,
+    /// The task that collects the standard error of `ssh`.
     errors: JoinSet<String>,
 }
 
 enum Input {
     Line(String),
-    /// `sudo` would take an earlier heartbeat for a password.
+    /// Starts the heartbeat after the login. Before that, `sudo` would read a heartbeat as a password.
     BeginHeartbeat,
 }
 
-/// The password for `sudo`. It is tried on each host before the user is asked again.
+/// The password for `sudo`. It is tried on each host before the user is prompted again.
 #[derive(Default)]
 pub(super) struct Password(Option<String>);
 
-/// It runs in any login shell. The path is absolute because `sudo` has its own search path.
+/// Returns the command that starts a session, in any login shell. It resolves the path first, because `sudo` has its own search path.
 fn remote_command(kind: Kind) -> String {
     let session = format!("\"$program\" apply --session {kind}");
     format!(
@@ -74,7 +76,7 @@ fn remote_command(kind: Kind) -> String {
 impl Session {
     pub(super) async fn open(host: &str, kind: Kind, password: &mut Password, console: &mut Console) -> Result<Self, Refusal> {
         let mut command = Command::new("ssh");
-        command.args(OPTIONS).args(["--", host, &remote_command(kind)]).kill_on_drop(true);
+        command.args(SSH_OPTIONS).args(["--", host, &remote_command(kind)]).kill_on_drop(true);
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.map_err(|error| anyhow!("cannot run ssh: {error}\n\nhint: install it, or use `quorate deploy --print`"))?;
         let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
@@ -96,31 +98,32 @@ impl Session {
     async fn log_in(&mut self, host: &str, password: &mut Password, console: &mut Console) -> Result<(), Refusal> {
         let mut is_first_prompt = true;
         loop {
-            let event = timeout(LOGIN, self.next()).await.map_err(|_| Refusal::Unreachable("the login has not ended".to_owned()))?;
+            let event =
+                timeout(LOGIN_TIMEOUT, self.next()).await.map_err(|_| Refusal::Unreachable("the login has not ended".to_owned()))?;
             match event? {
                 Event::Response(Response::Ready { protocol: PROTOCOL }) => return Ok(()),
                 Event::Response(Response::Failed(problem)) => return Err(anyhow!(problem).into()),
                 Event::Response(_) => return Err(anyhow!("it has another version of Quorate\n\nhint: install this version there").into()),
-                Event::End => return Err(self.cause_of_end().await),
+                Event::End => return Err(self.diagnose_exit().await),
                 Event::Prompt => {}
             }
             if password.0.is_none() || !is_first_prompt {
                 let problem = if is_first_prompt { "sudo needs a password" } else { "sudo has rejected the password" };
                 let hint = "hint: run the command in a terminal, or give your user there sudo without a password";
-                let answer = console.unseen_answer(&format!("On {host}, {problem}: ")).await;
-                password.0 = Some(answer.map_err(|_| anyhow!("{problem}\n\n{hint}"))?);
+                let entered = console.unseen_answer(&format!("On {host}, {problem}: ")).await;
+                password.0 = Some(entered.map_err(|_| anyhow!("{problem}\n\n{hint}"))?);
             }
             is_first_prompt = false;
             let _ = self.input.send(Input::Line(password.0.clone().unwrap_or_default())).await;
         }
     }
 
-    async fn cause_of_end(&mut self) -> Refusal {
+    async fn diagnose_exit(&mut self) -> Refusal {
         let status = timeout(HEARTBEAT, self.child.wait()).await.ok().and_then(|status| status.ok()?.code());
-        let of_ssh = timeout(HEARTBEAT, self.errors.join_next()).await.ok().flatten().and_then(Result::ok).unwrap_or_default();
+        let ssh_errors = timeout(HEARTBEAT, self.errors.join_next()).await.ok().flatten().and_then(Result::ok).unwrap_or_default();
         let messages = self.messages.trim();
         if status == Some(SSH_FAILED) {
-            return Refusal::Unreachable(of_ssh.trim().lines().last().unwrap_or("the connection was lost").to_owned());
+            return Refusal::Unreachable(ssh_errors.trim().lines().last().unwrap_or("the connection was lost").to_owned());
         }
         if messages.contains(NOT_INSTALLED) {
             return Refusal::Unsupported("Quorate is not installed\n\nhint: install its package there");
@@ -129,10 +132,10 @@ impl Session {
             return Refusal::Unsupported("it has an earlier version of Quorate\n\nhint: upgrade its package there; that restarts nothing");
         }
         let hint = "hint: log in as root, or as a user with sudo";
-        anyhow!("cannot run `quorate apply` through sudo: {messages}{}\n\n{hint}", of_ssh.trim()).into()
+        anyhow!("cannot run `quorate apply` through sudo: {messages}{}\n\n{hint}", ssh_errors.trim()).into()
     }
 
-    /// Reads up to the next response or prompt. A prompt ends in a colon, and not in a newline.
+    /// Reads up to the next response or password prompt. A prompt ends with a colon instead of a newline.
     async fn next(&mut self) -> Result<Event> {
         let mut line = Vec::new();
         loop {
@@ -156,12 +159,15 @@ impl Session {
         }
     }
 
-    /// A start or stop takes as long as the data require, so only the connection limits it.
+    /// Sends `request` and waits for the response. A start or stop has no timeout, because its duration depends on the data.
     pub(super) async fn request(&mut self, request: &Request) -> Result<Response> {
         let is_lengthy = matches!(request, Request::Apply(_) | Request::Restart(_) | Request::Retire(_));
         let _ = self.input.send(Input::Line(serde_json::to_string(request)?)).await;
-        let event = timeout(if is_lengthy { Duration::MAX } else { INSPECTION }, self.next()).await;
-        match event.ok().with_context(|| format!("no response within {} s\n\nhint: look for a hung mount", INSPECTION.as_secs()))?? {
+        let event = timeout(if is_lengthy { Duration::MAX } else { INSPECTION_TIMEOUT }, self.next()).await;
+        match event
+            .ok()
+            .with_context(|| format!("no response within {} s\n\nhint: look for a hung mount", INSPECTION_TIMEOUT.as_secs()))??
+        {
             Event::Response(Response::Failed(problem)) => bail!(problem),
             Event::Response(response) => Ok(response),
             Event::Prompt | Event::End => bail!("the connection was lost"),
@@ -175,7 +181,7 @@ enum Event {
     End,
 }
 
-/// A failed write shows as the end of the output.
+/// Writes requests and heartbeats. Returns silently if a write fails, because the reader then sees the end of the output.
 async fn write_lines(mut stdin: ChildStdin, mut lines: mpsc::Receiver<Input>) {
     let mut interval = Duration::MAX;
     loop {

@@ -1,4 +1,4 @@
-//! The steps of a plan, in words and as plain commands. Each can be repeated. Pure.
+//! The steps of a plan, with their descriptions and equivalent shell commands. Each step can be repeated. No I/O.
 
 use std::fmt;
 
@@ -25,7 +25,7 @@ pub(super) enum Step {
     Configure(String, String),
     RestartServers,
     Await(Member),
-    /// Waits until the cluster can spare the member, and moves the primary away from it.
+    /// Waits until the member can be stopped safely, and switches over if it is the primary.
     Release(Member, Purpose),
     Restart(Member),
     Stop(Member),
@@ -34,20 +34,20 @@ pub(super) enum Step {
     CreateDatabase(String),
     /// Adds a client network to the access rules.
     Admit(String),
-    /// Ends a plan that was made without a view of the cluster.
+    /// Ends a partial plan. The remaining steps are planned once the cluster can be read.
     PlanAgain,
     Finish,
     Check,
 }
 
-/// A heading, and one command that fails as a whole.
+/// A heading and one shell command, which fails if any of its parts fails.
 pub(super) struct Instruction {
     pub(super) heading: String,
     pub(super) command: String,
 }
 
 impl Step {
-    /// Reads the value of `--step`.
+    /// Parses the value of `--step`.
     pub(super) fn parse(text: &str, cluster: &Cluster) -> Result<Self> {
         let member = |name: &str| cluster.member(name).cloned().with_context(|| format!("the cluster has no member `{name}`"));
         let leaving = |name: &str| cluster.pending.leaving.iter().rfind(|member| member.name == name).cloned();
@@ -66,18 +66,18 @@ impl Step {
         })
     }
 
-    /// The arguments of `quoratectl`, for a step that is one of its commands.
+    /// Returns the `quoratectl` arguments for a step that is a `quoratectl` command.
     pub(super) fn control_line(&self, cluster: &Cluster) -> Option<Vec<String>> {
-        let words = |words: &[&str]| Some(words.iter().map(|word| (*word).to_owned()).collect());
+        let arguments = |arguments: &[&str]| Some(arguments.iter().map(|argument| (*argument).to_owned()).collect());
         match self {
-            Self::Configure(key, value) => words(&["edit-config", &cluster.name, "--force", "-s", &format!("{key}={value}")]),
-            Self::RemoveVoter(member) => words(&["raft", "remove", &cluster.raft_address(member), "--force"]),
-            Self::Backup => words(&["backup", &cluster.name]),
+            Self::Configure(key, value) => arguments(&["edit-config", &cluster.name, "--force", "-s", &format!("{key}={value}")]),
+            Self::RemoveVoter(member) => arguments(&["raft", "remove", &cluster.raft_address(member), "--force"]),
+            Self::Backup => arguments(&["backup", &cluster.name]),
             _ => None,
         }
     }
 
-    /// What an administrator without SSH does instead. `path` is the cluster's directory.
+    /// Returns the commands with which an administrator performs this step manually. `path` is the cluster's directory.
     pub(super) fn instructions(&self, cluster: &Cluster, path: &str) -> Vec<Instruction> {
         let here = |command: String| vec![Instruction { heading: self.to_string(), command }];
         let step = |name: &str| here(format!("quorate deploy {} --step {name}", quoted(path)));
@@ -90,7 +90,7 @@ impl Step {
                 let copy = Instruction { heading: format!("Copy the directory of {name} to its host"), command };
                 vec![copy, on_host(member, format!("quorate apply {name} && rm -r {name}"))]
             }
-            // `quorate apply` does it.
+            // `quorate apply` includes this step.
             Self::PrepareRepository(_) => Vec::new(),
             Self::Restart(member) => systemctl("restart", member),
             Self::Stop(member) => systemctl("disable --now", member),
@@ -106,8 +106,8 @@ impl Step {
             Self::Check => step("check"),
             Self::PlanAgain => here(format!("quorate deploy {} --print", quoted(path))),
             Self::Configure(..) | Self::RemoveVoter(_) | Self::Backup => {
-                let words = Vec::from_iter(self.control_line(cluster).iter().flatten().map(|word| quoted(word)));
-                here(format!("quoratectl -c {} --strict {}", quoted(&format!("{path}/{CONTROL_TOOL}")), words.join(" ")))
+                let arguments = Vec::from_iter(self.control_line(cluster).iter().flatten().map(|argument| quoted(argument)));
+                here(format!("quoratectl -c {} --strict {}", quoted(&format!("{path}/{CONTROL_TOOL}")), arguments.join(" ")))
             }
         }
     }

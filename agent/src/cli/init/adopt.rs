@@ -1,4 +1,4 @@
-//! `--adopt`: reads the settings of a running server. It changes nothing there.
+//! `--adopt`: reads the settings of a running server, without changing it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,13 +12,14 @@ use crate::cli::cluster::{Adopted, Roles};
 use crate::cli::directory;
 use crate::config::{Environment, OWN_PARAMETERS, RunningServer};
 
-const BY_HAND: &str = "or adopt the server with `quorate --generate-config`";
+const MANUAL_ADOPTION_HINT: &str = "or adopt the server with `quorate --generate-config`";
 
 /// The parameters that the generated files set, and that `ALTER SYSTEM` would override.
-const REPLACED: [&str; 7] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "hba_file", "ident_file", "hosts_file"];
+const REPLACED_PARAMETERS: [&str; 7] =
+    ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "hba_file", "ident_file", "hosts_file"];
 
-/// The other parameters that no node takes over.
-const DROPPED: [&str; 7] =
+/// Other parameters that the nodes do not inherit from the adopted server.
+const DROPPED_PARAMETERS: [&str; 7] =
     ["ssl", "cluster_name", "external_pid_file", "stats_temp_directory", "max_stack_depth", "synchronous_standby_names", "wal_log_hints"];
 
 /// Inspects the server that becomes `node`.
@@ -37,13 +38,15 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
     ensure!(!Path::new(&data_dir).join("standby.signal").exists(), "the server is a standby\n\nhint: adopt its primary");
     ensure!(
         take("ssl_ca_file").unwrap_or_default().is_empty(),
-        "the server verifies client certificates, and the cluster's CA would replace their CA\n\nhint: unset `ssl_ca_file`, {BY_HAND}"
+        "the server verifies client certificates, and the cluster's CA would replace their CA\n\nhint: unset `ssl_ca_file`, {MANUAL_ADOPTION_HINT}"
     );
     let altered = fs::read_to_string(format!("{data_dir}/postgresql.auto.conf")).unwrap_or_default();
     if let Some(name) =
-        altered.lines().filter_map(|line| line.split([' ', '=']).next()).find(|name| *name == "ssl" || REPLACED.contains(name))
+        altered.lines().filter_map(|line| line.split([' ', '=']).next()).find(|name| *name == "ssl" || REPLACED_PARAMETERS.contains(name))
     {
-        bail!("postgresql.auto.conf would override the cluster's `{name}`\n\nhint: run `ALTER SYSTEM RESET {name}`, {BY_HAND}");
+        bail!(
+            "postgresql.auto.conf would override the cluster's `{name}`\n\nhint: run `ALTER SYSTEM RESET {name}`, {MANUAL_ADOPTION_HINT}"
+        );
     }
     let config_dir = config_file.strip_suffix("/postgresql.conf");
     let slots = fs::read_dir(format!("{data_dir}/pg_replslot")).with_context(|| format!("cannot list {data_dir}/pg_replslot"))?;
@@ -53,7 +56,7 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
         port: take("port")?.parse()?,
         listen_addresses: take("listen_addresses")?,
         config_dir: config_dir
-            .with_context(|| format!("{config_file} is not named postgresql.conf\n\nhint: rename it, {BY_HAND}"))?
+            .with_context(|| format!("{config_file} is not named postgresql.conf\n\nhint: rename it, {MANUAL_ADOPTION_HINT}"))?
             .to_owned(),
         socket_dirs: take("unix_socket_directories").ok(),
         has_dynamic_rules: !pg_hba.iter().any(|rule| has_secret(rule)),
@@ -66,8 +69,9 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
         data_dir,
     };
     let prevents_replication = [("wal_level", "minimal"), ("max_wal_senders", "0"), ("max_replication_slots", "0"), ("wal_keep_size", "0")];
-    parameters
-        .retain(|name, value| !REPLACED.iter().chain(&DROPPED).any(|it| it == name) && !prevents_replication.contains(&(name, value)));
+    parameters.retain(|name, value| {
+        !REPLACED_PARAMETERS.iter().chain(&DROPPED_PARAMETERS).any(|it| it == name) && !prevents_replication.contains(&(name, value))
+    });
     (server.local, server.shared) = parameters.into_iter().partition(|(name, _)| OWN_PARAMETERS.contains(&name.as_str()));
     Ok(server)
 }
@@ -76,7 +80,7 @@ pub(super) fn has_archive(server: &Adopted) -> bool {
     server.local.contains_key("archive_command") || server.shared.get("archive_library").is_some_and(|library| !library.is_empty())
 }
 
-/// The rules in an HBA or user map file.
+/// Returns the rules in an HBA or user name map file.
 fn rules(path: &str) -> Result<Vec<String>> {
     let text = directory::read(path)?.replace("\r\n", "\n").replace("\\\n", "");
     let rules: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
@@ -84,19 +88,22 @@ fn rules(path: &str) -> Result<Vec<String>> {
         let mut words = rule.split('#').next().unwrap_or_default().split([' ', '\t', ',']);
         matches!(words.next(), Some("include" | "include_dir" | "include_if_exists")) || words.any(|word| word.starts_with('@'))
     };
-    ensure!(!rules.iter().any(names_file), "{path} includes a file, which the other nodes lack\n\nhint: inline that file, {BY_HAND}");
+    ensure!(
+        !rules.iter().any(names_file),
+        "{path} includes a file, which the other nodes lack\n\nhint: inline that file, {MANUAL_ADOPTION_HINT}"
+    );
     Ok(rules.into_iter().map(str::to_owned).collect())
 }
 
-/// Whether an HBA rule holds a password, which the dynamic configuration would publish.
+/// Whether an HBA rule contains a password, which the dynamic configuration would expose.
 fn has_secret(rule: &str) -> bool {
     ["ldapbindpasswd", "radiussecret"].iter().any(|option| rule.contains(option))
 }
 
-/// The file of [`roles_script`].
+/// The name of the file with the output of [`roles_script`].
 pub(in crate::cli) const SCRIPT: &str = "adopt.sql";
 
-/// The statements that create the agent's users. They hold SCRAM verifiers, so the server's log gets no password.
+/// Returns the SQL that creates the agent's users. It contains SCRAM verifiers, so no password can reach the server's log.
 pub(super) fn roles_script(roles: &Roles, shared: &Files) -> String {
     let Roles { superuser, replication, rewind, .. } = roles;
     let login = |user: &str| format!("LOGIN PASSWORD '{}'", scram_sha_256(shared[&format!("{user}.password")].trim().as_bytes()));

@@ -1,4 +1,4 @@
-//! A later run: changes the description of a cluster. An option that the description already satisfies changes nothing.
+//! Changes the description of an existing cluster. An option that the description already satisfies changes nothing.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dcs_core::registry::Registry;
@@ -9,10 +9,10 @@ use crate::cli::cluster::repository::Origin;
 use crate::cli::cluster::{Cluster, Kind, Member, NamedHost};
 use crate::cli::directory::Directory;
 
-/// Ends the name of the file that keeps a password until its rotation is deployed.
+/// The suffix of the file that keeps the old password until its rotation is deployed.
 pub(in crate::cli) const FORMER: &str = ".former";
 
-/// Returns whether the certificates must be renewed.
+/// Applies `options` to the description. Returns whether the certificates must be renewed.
 pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster, directory: &mut Directory) -> Result<bool> {
     ensure_same_creation(options, registry, cluster, directory)?;
     let before = cluster.clone();
@@ -33,7 +33,7 @@ pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster
 
     let renewal = Renewal { at: jiff::Timestamp::now().as_second(), days: options.days };
     let has_new_names = cluster.cert_names != before.cert_names || (options.renew && cluster.members != before.members);
-    // Members on loopback read their certificates from this directory, so no renewal is ever undeployed there.
+    // Loopback members read their certificates from this directory, so a renewal needs no deployment there.
     let is_repeated = !cluster.is_local && cluster.pending.renewal.is_some_and(|earlier| earlier.is_repeated_by(renewal));
     let must_renew = has_new_names || (options.renew && !is_repeated);
     if must_renew {
@@ -42,7 +42,7 @@ pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster
     Ok(must_renew)
 }
 
-/// Accepts the options of a new cluster only with the values that created this one.
+/// Fails if an option that applies only to a new cluster differs from the value with which this cluster was created.
 fn ensure_same_creation(options: &Options, registry: &Registry, cluster: &Cluster, directory: &Directory) -> Result<()> {
     ensure!(
         options.ttl.is_none_or(|ttl| cluster.ttl == Some(ttl)),
@@ -82,7 +82,7 @@ fn change_members(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     }
     let mut wanted = Vec::from_iter(options.members());
     for (kind, named) in &wanted {
-        withdraw_removal(*kind, named, cluster);
+        cancel_removal(*kind, named, cluster);
     }
     if let Some(new) = options.replace.as_ref().filter(|new| !is_being_replaced_by(new, cluster)) {
         wanted.insert(0, (remove(&new.name, cluster, directory)?, new));
@@ -101,8 +101,8 @@ fn change_members(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     ensure_data_survives(cluster)
 }
 
-/// Takes a leaving member back that is named again, unless it has been replaced or `deploy` has begun to remove it.
-fn withdraw_removal(kind: Kind, NamedHost { name, host }: &NamedHost, cluster: &mut Cluster) {
+/// Cancels the removal of a leaving member that is added again, unless it has been replaced or `deploy` has started to remove it.
+fn cancel_removal(kind: Kind, NamedHost { name, host }: &NamedHost, cluster: &mut Cluster) {
     if cluster.member(name).is_some() || cluster.pending.may_have_left.contains(name) {
         return;
     }
@@ -147,10 +147,10 @@ fn ensure_data_survives(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Accepts `--from-backup` only for the recorded backups. Until the cluster is deployed, their target and their keys may change.
+/// Accepts `--from-backup` only for the recorded origin. Its recovery target and keys may change until the cluster is deployed.
 fn correct_origin(options: &Options, cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
     let mut access = Files::new();
-    // The repository may have changed since, and only the description matters here.
+    // Pass `is_local` as false: the repository may have changed since the first run, and only the description matters here.
     let Some(origin) = backup::origin(options, cluster.origin.as_ref(), false, &mut access)? else { return Ok(()) };
     let has_same_backups = |known: &Origin| known.cluster == origin.cluster && known.repository.may_be(&origin.repository);
     let is_correction = cluster.pending.is_creation && cluster.origin.as_ref().is_some_and(has_same_backups);
@@ -178,12 +178,12 @@ fn correct_origin(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     Ok(())
 }
 
-/// Records the repository of `--backup-repo`. It may also differ only in its keys.
+/// Records the repository of `--backup-repo`, which may also be the current repository with new keys.
 fn set_repository(options: &Options, cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
     let mut access = Files::new();
     let Some(repository) = backup::destination(options, cluster.backups.as_ref(), &mut access)? else { return Ok(()) };
     if cluster.backups.as_ref() != Some(&repository) {
-        // The backups in the deployed repository are the cluster's own.
+        // A return to the deployed repository needs no checks, because its backups belong to this cluster.
         if cluster.pending.former_repository.as_ref() != Some(&repository) {
             backup::ensure_not_origin(&cluster.name, &repository, cluster.origin.as_ref(), options)?;
             backup::ensure_unused(&cluster.name, &repository, options.reuse_repo)?;
@@ -200,7 +200,7 @@ fn set_repository(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     Ok(())
 }
 
-/// The files of the passwords that `quorate init` has chosen. Those of an external store are the user's.
+/// Returns the files of the passwords that `quorate init` generated. The user manages the passwords of an external store.
 pub(in crate::cli) fn own_passwords(cluster: &Cluster) -> impl Iterator<Item = String> {
     cluster.secrets(Kind::Node).into_iter().map(|(_, file)| file).filter(|file| !file.starts_with("store."))
 }

@@ -1,38 +1,38 @@
-//! The settings with which applications connect. Pure.
+//! Renders the connection settings for applications. No I/O.
 
 use std::fmt::Write as _;
 
 use super::Files;
 use crate::cli::cluster::{CA_CERT, Cluster, Database, Kind, Member, PGBOUNCER_PORT};
 
-/// The file with the settings that name no database.
+/// The file with the connection settings that name no database.
 pub(super) const WITHOUT_DATABASE: &str = "connection.env";
 
-/// The seconds that a client waits for one host. Without a limit, a host that has lost power delays it for over two minutes.
+/// The connect timeout for one host, in seconds. Without it, a host that has lost power delays a client for over two minutes.
 const CONNECT_TIMEOUT: u8 = 3;
-/// The same for a router, which holds a login during a switchover: the defaults of `quorate.drain_timeout` and `quorate.hold_timeout`.
-/// `tcp_user_timeout` ends the attempt sooner if the router's host is dead.
+/// The connect timeout for a router, which holds logins during a switchover. It covers the defaults of `quorate.drain_timeout` and
+/// `quorate.hold_timeout`. `tcp_user_timeout` ends the attempt sooner if the router's host is dead.
 const ROUTER_CONNECT_TIMEOUT: u8 = 35;
-/// The range of [`Connection::silence_limit`], in seconds. The lower bound leaves time for a few retransmissions.
-const SHORTEST_SILENCE: u16 = 3;
-const LONGEST_SILENCE: u16 = 60;
+/// The range of [`Connection::dead_host_timeout`], in seconds. The lower bound leaves time for a few retransmissions.
+const MIN_DEAD_HOST_TIMEOUT: u16 = 3;
+const MAX_DEAD_HOST_TIMEOUT: u16 = 60;
 
 type Parameters = Vec<(&'static str, String)>;
 
-/// How an application reaches the primary: through the routers, if there are any.
+/// An application's connection to the primary, which goes through the routers if there are any.
 pub(super) struct Connection<'a> {
     cluster: &'a Cluster,
     database: Option<&'a Database>,
 }
 
-/// The members that a client tries in turn.
+/// The members that a client tries in order.
 struct Servers<'a> {
     members: Vec<&'a Member>,
     first_port: u16,
 }
 
 impl<'a> Connection<'a> {
-    /// One for each database, or one without a database if the description has none.
+    /// Returns one connection for each database, or a single one without a database if the description has none.
     pub(super) fn all(cluster: &'a Cluster) -> Vec<Self> {
         if cluster.databases.is_empty() {
             return vec![Self { cluster, database: None }];
@@ -50,23 +50,23 @@ impl<'a> Connection<'a> {
 
     /// Whether [`Self::plain_uri`] suits a driver that accepts only one host.
     pub(super) fn has_one_host(&self) -> bool {
-        self.entry().members.len() == 1
+        self.entry_points().members.len() == 1
     }
 
     pub(super) fn conninfo(&self) -> String {
-        self.keywords(&self.entry(), [self.pool_timeouts(), self.target(), self.tls_and_login()].concat())
+        self.keywords(&self.entry_points(), [self.pool_timeouts(), self.target(), self.tls_and_login()].concat())
     }
 
     pub(super) fn uri(&self) -> String {
         self.uri_with([self.pool_timeouts(), self.target()].concat())
     }
 
-    /// asyncpg sends the parameters that it does not know to the server, which refuses the login. So this URI has no timeouts.
+    /// Returns a URI without timeouts, for asyncpg. That driver passes unknown parameters to the server, which then rejects the login.
     pub(super) fn plain_uri(&self) -> String {
         self.uri_with(self.target())
     }
 
-    /// It has no `socketTimeout`, which would also end a long statement.
+    /// Returns the JDBC URL. It omits `socketTimeout`, which would also abort a long statement.
     pub(super) fn jdbc_url(&self) -> String {
         let name = self.name();
         let mut parameters = Vec::from_iter(self.database.map(|_| ("user", name.to_owned())));
@@ -75,19 +75,19 @@ impl<'a> Connection<'a> {
         let (key, value) = if self.cluster.has_router() { ("prepareThreshold", "0") } else { ("targetServerType", "primary") };
         parameters.push((key, value.to_owned()));
         parameters.extend(tls());
-        format!("jdbc:postgresql://{}/{name}?{}", self.entry().addresses(), joined(&parameters, "&"))
+        format!("jdbc:postgresql://{}/{name}?{}", self.entry_points().addresses(), joined(&parameters, "&"))
     }
 
-    /// For bulk loads and dumps. `tcp_user_timeout` would end a healthy sender whose server waits for a lock. The string bypasses the
-    /// routers, because `pg_dump` and `pg_restore` leave their settings in a pooled session.
+    /// Returns the connection string for bulk loads and dumps. It omits `tcp_user_timeout`, which would disconnect a healthy sender whose
+    /// server waits for a lock. It bypasses the routers, because `pg_dump` and `pg_restore` leave their settings in a pooled session.
     fn bulk_conninfo(&self) -> String {
         let timeouts = timeouts(CONNECT_TIMEOUT, [30, 10, 3]);
         self.keywords(&self.nodes(), [timeouts, only_primary(), self.tls_and_login()].concat())
     }
 
-    /// The content of [`Self::file`], in the syntax that shells, systemd and dotenv libraries share. No value has a quote.
+    /// Returns the content of [`Self::file`], in the syntax that shells, systemd and dotenv libraries share. No value contains a quote.
     fn variables(&self) -> String {
-        let (ttl, limit) = (self.cluster.current_ttl(), self.silence_limit());
+        let (ttl, timeout) = (self.cluster.current_ttl(), self.dead_host_timeout());
         let mut text = format!(
             "# Connection settings for the cluster {}, whose ttl is {ttl} s. Paths start at the application's working directory.\n\
              # This file is generated. \"Connect applications\" in the manual has the settings for each driver's pool.\n",
@@ -98,7 +98,7 @@ impl<'a> Connection<'a> {
             text.extend(variables.iter().map(|(name, value)| format!("{name}='{value}'\n")));
         };
         section(
-            &format!("libpq and the drivers that use it, such as psycopg. A session ends when its host has been silent for {limit} s."),
+            &format!("libpq and the drivers that use it, such as psycopg. A session ends when its host has been silent for {timeout} s."),
             &[("DATABASE_CONNINFO", self.conninfo()), ("DATABASE_URL", self.uri())],
         );
         section("Bulk loads and dumps with libpq.", &[("BULK_DATABASE_CONNINFO", self.bulk_conninfo())]);
@@ -112,24 +112,24 @@ impl<'a> Connection<'a> {
         text
     }
 
-    /// The seconds after which libpq gives up a host that acknowledges nothing. A worker may wait twice: for its own connection, and
-    /// then for an idle one that it takes from the pool just before that expires. Both waits fit into one failover.
-    fn silence_limit(&self) -> u16 {
-        (self.cluster.current_ttl() / 2).clamp(SHORTEST_SILENCE, LONGEST_SILENCE)
+    /// Returns the seconds after which libpq disconnects from an unresponsive host. A worker may wait twice: on its own connection, and
+    /// then on an idle one that it takes from the pool just before that one times out. Both waits fit into one failover.
+    fn dead_host_timeout(&self) -> u16 {
+        (self.cluster.current_ttl() / 2).clamp(MIN_DEAD_HOST_TIMEOUT, MAX_DEAD_HOST_TIMEOUT)
     }
 
-    /// Keepalives cover a session that is idle or awaits a response, and `tcp_user_timeout` covers unacknowledged data. A healthy host
-    /// answers the probes however long its statement runs.
+    /// Returns the timeouts for pooled connections. Keepalives cover a session that is idle or awaits a response, and `tcp_user_timeout`
+    /// covers unacknowledged data. A healthy host responds to the probes however long a statement runs.
     fn pool_timeouts(&self) -> Parameters {
-        let limit = self.silence_limit();
-        let idle = limit / 2;
+        let timeout = self.dead_host_timeout();
+        let idle = timeout / 2;
         let connect_timeout = if self.cluster.has_router() { ROUTER_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        let mut parameters = timeouts(connect_timeout, [idle, 1, limit - idle]);
-        parameters.push(("tcp_user_timeout", (u32::from(limit) * 1000).to_string()));
+        let mut parameters = timeouts(connect_timeout, [idle, 1, timeout - idle]);
+        parameters.push(("tcp_user_timeout", (u32::from(timeout) * 1000).to_string()));
         parameters
     }
 
-    /// A router leads only to the primary.
+    /// Returns the parameters that select the primary. A router needs none, because it forwards only to the primary.
     fn target(&self) -> Parameters {
         if self.cluster.has_router() { Vec::new() } else { only_primary() }
     }
@@ -146,21 +146,21 @@ impl<'a> Connection<'a> {
         format!("host={hosts} port={ports} {}", joined(&parameters, " "))
     }
 
-    /// Names and hosts have only characters that a URI admits.
+    /// Builds a URI. Names and hosts need no escaping, because they contain only characters that are valid in a URI.
     fn uri_with(&self, mut parameters: Parameters) -> String {
         parameters.extend(tls());
         parameters.extend(self.passfile().map(|passfile| ("passfile", passfile)));
         let name = self.name();
         let user = if self.database.is_some() { format!("{name}@") } else { String::new() };
-        format!("postgresql://{user}{}/{name}?{}", self.entry().addresses(), joined(&parameters, "&"))
+        format!("postgresql://{user}{}/{name}?{}", self.entry_points().addresses(), joined(&parameters, "&"))
     }
 
-    /// The name of the database and of its owner; empty without one.
+    /// Returns the name of the database and its owner, or an empty string if there is no database.
     fn name(&self) -> &str {
         self.database.map_or("", |database| &database.name)
     }
 
-    fn entry(&self) -> Servers<'a> {
+    fn entry_points(&self) -> Servers<'a> {
         if !self.cluster.has_router() {
             return self.nodes();
         }
@@ -178,7 +178,7 @@ impl Servers<'_> {
     }
 }
 
-/// The applications' files. One without a database stays up to date after the first database is added, if it `has_generic_file`.
+/// Returns the applications' files. If `has_generic_file` is set, the file without a database is still updated once databases exist.
 pub(super) fn files(cluster: &Cluster, has_generic_file: bool) -> Files {
     let generic = has_generic_file.then_some(Connection { cluster, database: None });
     generic.into_iter().chain(Connection::all(cluster)).map(|connection| (connection.file(), connection.variables())).collect()

@@ -12,7 +12,7 @@ use crate::cli::directory::Directory;
 use crate::cli::programs::find_postgresql;
 use crate::config::USUAL_LOWEST_TTL;
 
-/// The `ttl` on embedded Raft and etcd, in seconds.
+/// The default `ttl` with embedded Raft and etcd, in seconds.
 const FAST_TTL: u16 = 10;
 
 pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut Directory) -> Result<Cluster> {
@@ -39,7 +39,7 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     Ok(cluster)
 }
 
-/// The cluster that the options describe. Adds the credentials of an external store and of the repositories to `shared`.
+/// Returns the cluster that `options` describe. Adds the credentials of an external store and of the repositories to `shared`.
 async fn describe(options: &Options, registry: &Registry, shared: &mut Files) -> Result<Cluster> {
     let (first, others) =
         options.nodes.split_first().context("a cluster needs a node\n\nhint: pass `--node NAME=HOST` for each PostgreSQL host")?;
@@ -98,7 +98,7 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         "only embedded Raft and etcd support a --ttl below {USUAL_LOWEST_TTL}\n\nhint: raise --ttl, or omit it"
     );
     cluster.add_cert_names(&options.cert_names)?;
-    // No other node may create an empty cluster beside an adopted server or a recovery.
+    // With an adopted server or a recovery, no other node may bootstrap, because it would create an empty cluster.
     let founders = if cluster.adopted.is_some() || cluster.origin.is_some() { 1 } else { options.nodes.len() };
     for node in cluster.add(options.members())?.iter_mut().take(founders) {
         node.is_founder = true;

@@ -12,10 +12,10 @@ use crate::cli::cluster::{ADMIN, Kind, Member, is_address};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Twenty years.
+/// The validity of the CA certificate: twenty years.
 const AUTHORITY_DAYS: u16 = 7305;
 
-/// The content of a password file.
+/// Generates the content of a password file.
 pub(super) fn password() -> Result<String> {
     Ok(format!("{:032x}\n", u128::from_be_bytes(random()?)))
 }
@@ -46,12 +46,12 @@ impl Authority {
     pub(super) fn load(cluster: &str, certificate: String, key: &str) -> Result<Self> {
         let key = KeyPair::from_pem(key)?;
         let public = key.public_key_raw();
-        let is_of_key = |der: CertificateDer<'_>| der.windows(public.len()).any(|bytes| bytes == public);
-        ensure!(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten().any(is_of_key), "it is not the key of ca.crt");
+        let matches_key = |der: CertificateDer<'_>| der.windows(public.len()).any(|bytes| bytes == public);
+        ensure!(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten().any(matches_key), "it is not the key of ca.crt");
         Ok(Self { certificate, cluster: cluster.to_owned(), issuer: Issuer::new(Self::template(cluster)?, key) })
     }
 
-    /// The subject must never change: later runs derive the issuer's name from it.
+    /// Returns the CA's certificate parameters. The subject must never change, because later runs derive the issuer's name from it.
     fn template(cluster: &str) -> Result<CertificateParams> {
         let mut params = template(cluster, "Quorate CA", Vec::new(), AUTHORITY_DAYS)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -63,7 +63,7 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// A member's certificate for both ends of a connection, or the administrator's client certificate.
+    /// Issues a member's server and client certificate or, without a `holder`, the administrator's client certificate.
     pub(super) fn issue(&self, holder: Option<&Member>, cert_names: &[String], key: &str, days: u16) -> Result<String> {
         let (name, hosts, usages) = match holder {
             Some(member) => (member.name.as_str(), hosts_of(member, cert_names), vec![ServerAuth, ClientAuth]),
@@ -82,7 +82,7 @@ impl Authority {
     }
 }
 
-/// The names under which `member` is reached. An agent connects to `localhost` if its server listens there.
+/// Returns the host names for the certificate of `member`. An agent connects to `localhost` if its server listens there.
 fn hosts_of(member: &Member, cert_names: &[String]) -> Vec<String> {
     let mut hosts = vec![member.host.clone(), "localhost".to_owned()];
     if member.kind != Kind::Witness {

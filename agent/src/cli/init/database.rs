@@ -24,8 +24,8 @@ pub(in crate::cli) fn add(cluster: &mut Cluster, names: &[String], directory: &m
     Ok(())
 }
 
-/// The `post_bootstrap` command that creates the databases. `psql` continues after an error and exits with the status of its last
-/// statement, so a cluster that is bootstrapped from a backup may have them already.
+/// Returns the `post_bootstrap` command that creates the databases. They may already exist, as after a bootstrap from a backup:
+/// `psql` continues after an error, and exits with the status of its last statement.
 pub(in crate::cli) fn bootstrap_command(cluster: &Cluster) -> Option<String> {
     if cluster.databases.is_empty() {
         return None;
@@ -37,7 +37,7 @@ pub(in crate::cli) fn bootstrap_command(cluster: &Cluster) -> Option<String> {
     Some(format!("{} -Xqw -o /dev/null {options} -d", quoted(&format!("{}/psql", cluster.bin_dir))))
 }
 
-/// PgBouncer's `auth_file`.
+/// Returns the content of PgBouncer's `auth_file`.
 pub(in crate::cli) fn user_list(cluster: &Cluster) -> String {
     cluster.databases.iter().map(|Database { name, verifier }| format!("\"{name}\" \"{verifier}\"\n")).collect()
 }
@@ -51,13 +51,13 @@ impl Database {
         format!("create-{}.sql", self.name)
     }
 
-    /// The statements that create the owner and the database.
+    /// Returns the statements that create the owner and the database.
     pub(in crate::cli) fn statements(&self) -> [String; 2] {
         let Self { name, verifier } = self;
         [format!("CREATE ROLE \"{name}\" LOGIN PASSWORD '{verifier}'"), format!("CREATE DATABASE \"{name}\" OWNER \"{name}\"")]
     }
 
-    /// The script for a running cluster. It fails without a change if the database or the role exists.
+    /// Returns the script for a running cluster. The script fails without changing anything if the database or the role exists.
     fn script(&self) -> String {
         let name = &self.name;
         let [create_role, create_database] = self.statements();

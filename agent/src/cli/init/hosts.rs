@@ -1,4 +1,4 @@
-//! Finds out which hosts are this machine.
+//! Determines which hosts refer to this machine.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use anyhow::{Result, bail};
 use super::Options;
 use crate::cli::cluster::{NamedHost, is_address};
 
-/// The limit for resolving one host name.
-const LOOKUP: Duration = Duration::from_secs(2);
+/// The timeout for resolving one host name.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether every host is a loopback address or a name of one.
+/// Whether every host is a loopback address, or a name that resolves to one.
 pub(super) async fn are_all_loopback(options: &Options) -> bool {
     for (_, member) in options.members() {
         // Debian resolves a machine's own name to a loopback address.
@@ -26,7 +26,7 @@ pub(super) async fn are_all_loopback(options: &Options) -> bool {
     true
 }
 
-/// Refuses to adopt this machine's server as a node on another host, which would find no data and never lead.
+/// Fails unless the first node is on this machine, where the adopted server runs. On another host it would find no data and never lead.
 pub(super) async fn ensure_adoptable(first: &NamedHost, others: &[NamedHost]) -> Result<()> {
     if is_this_machine(&first.host).await? {
         return Ok(());
@@ -62,8 +62,8 @@ fn own_addresses() -> Result<Vec<IpAddr>> {
     Ok(addresses)
 }
 
-/// The addresses of `host`; none if it cannot be resolved in time.
+/// Returns the addresses of `host`, or none if it cannot be resolved in time.
 async fn resolve(host: &str) -> Vec<IpAddr> {
-    let Ok(Ok(found)) = tokio::time::timeout(LOOKUP, tokio::net::lookup_host((host, 0))).await else { return Vec::new() };
+    let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await else { return Vec::new() };
     found.map(|socket| socket.ip()).collect()
 }

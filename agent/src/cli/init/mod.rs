@@ -39,7 +39,7 @@ use crate::config::quoted;
 pub(super) const RECORD: &str = "cluster.json";
 pub(super) const CONTROL_TOOL: &str = "quoratectl.yml";
 const CA_KEY: &str = "ca.key";
-/// The baselines of the directory's generated files.
+/// The file with the baselines of the directory's generated files.
 const GENERATED: &str = "generated.json";
 const PGPASS: &str = "pgpass";
 const PROMETHEUS: &str = "prometheus.yml";
@@ -48,11 +48,11 @@ pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
     Ok(std::io::stdout().write_all(execute(options, registry).await?.as_bytes())?)
 }
 
-/// Reads the description in `directory`, in the current format.
+/// Reads the description in `directory`, and migrates it to the current format.
 pub(super) fn read(directory: &mut Directory) -> Result<Cluster> {
     let mut cluster = Cluster::parse(&directory.read(RECORD)?).with_context(|| format!("cannot use {}", directory.path_of(RECORD)))?;
     released::migrate(&mut cluster, directory)?;
-    // The user may have withdrawn a repository or a client network by hand.
+    // The user may have removed a repository or a client network from the file by hand.
     cluster.pending.has_new_repository &= cluster.backups.is_some();
     cluster.pending.networks.retain(|network| cluster.client_networks.contains(network));
     Ok(cluster)

@@ -1,4 +1,4 @@
-//! What `quorate init` and `quorate deploy` tell the user about a cluster.
+//! The notes about a cluster that `quorate init` and `quorate deploy` print for the user.
 
 use ha_engine::settings::values;
 use nix::unistd::Uid;
@@ -11,9 +11,9 @@ use crate::cli::cluster::aws::TOKEN_OPTION;
 use crate::cli::cluster::{Cluster, Kind};
 use crate::cli::directory::Directory;
 
-/// How applications and monitoring reach the cluster.
+/// Returns the instructions for connecting applications and monitoring to the cluster.
 pub(in crate::cli) fn connections(cluster: &Cluster, directory: &Directory) -> Vec<String> {
-    let mut lines = Vec::from_iter(Connection::all(cluster).iter().map(|connection| of_connection(connection, directory)));
+    let mut lines = Vec::from_iter(Connection::all(cluster).iter().map(|connection| describe_connection(connection, directory)));
     let remedy = if cluster.has_router() { "run the router on their host" } else { "connect them through HAProxy or a --router" };
     lines.push(format!(
         "pgJDBC, asyncpg and node-postgres do not detect a dead host, so {remedy}. See \"Connect applications\" in the manual."
@@ -24,11 +24,12 @@ pub(in crate::cli) fn connections(cluster: &Cluster, directory: &Directory) -> V
     lines
 }
 
-fn of_connection(connection: &Connection<'_>, directory: &Directory) -> String {
-    let handover = connection.passfile().map_or_else(|| "applications ca.crt".to_owned(), |file| format!("the application ca.crt, {file}"));
+fn describe_connection(connection: &Connection<'_>, directory: &Directory) -> String {
+    let required_files =
+        connection.passfile().map_or_else(|| "applications ca.crt".to_owned(), |file| format!("the application ca.crt, {file}"));
     let other_drivers = if connection.has_one_host() { "asyncpg and node-postgres" } else { "asyncpg" };
     let forms = [
-        (format!("Give {handover} and this connection string"), connection.conninfo()),
+        (format!("Give {required_files} and this connection string"), connection.conninfo()),
         ("The same as a URI for libpq".to_owned(), connection.uri()),
         ("For JDBC".to_owned(), connection.jdbc_url()),
         (format!("For {other_drivers}"), connection.plain_uri()),
@@ -37,7 +38,7 @@ fn of_connection(connection: &Connection<'_>, directory: &Directory) -> String {
     format!("{forms}For these as variables, and for bulk loads and dumps, see {}", directory.path_of(&connection.file()))
 }
 
-/// What the user must know about the access to the repository.
+/// Returns the notes about the repository's S3 keys and encryption.
 pub(super) fn of_repository(cluster: &Cluster, directory: &Directory) -> Vec<String> {
     let is_s3 = cluster.backups.as_ref().is_some_and(|repository| repository.directory().is_none());
     let keys = directory.read(Use::Backup.keys_file()).ok().filter(|_| is_s3);
@@ -102,7 +103,7 @@ pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {
     notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned()).collect()
 }
 
-/// A warning if Raft has no majority without one of the hosts.
+/// Returns a warning if the loss of one host would cost Raft its majority.
 pub(super) fn of_voters(cluster: &Cluster) -> Option<String> {
     let needs_every_host = cluster.store.is_none() && cluster.tolerated_losses() == 0;
     needs_every_host.then(|| "The loss of one host can stop this cluster: embedded Raft needs three hosts.".to_owned())

@@ -62,7 +62,7 @@ pub(in crate::cli) struct Options {
     pub(super) bin_dir: Option<String>,
 
     /// A network from which clients may log in to the nodes and routers, with TLS and a password. Repeat it for each network.
-    #[arg(long = "client-network", value_name = "CIDR", value_delimiter = ',', value_parser = network)]
+    #[arg(long = "client-network", value_name = "CIDR", value_delimiter = ',', value_parser = parse_network)]
     pub(super) client_networks: Vec<IpNet>,
 
     /// An external store instead of embedded Raft, such as `etcd3://a,b,c?protocol=https&cacert=ca.crt`.
@@ -141,7 +141,7 @@ impl Options {
         lists.into_iter().flat_map(|(kind, list)| list.iter().map(move |member| (kind, member)))
     }
 
-    /// Whether the options describe a change, and not a new cluster.
+    /// Whether the options describe a change to an existing cluster instead of a new one.
     pub(super) fn needs_a_cluster(&self) -> bool {
         if self.renew || self.rotate_passwords || self.replace.is_some() || !self.remove.is_empty() {
             return true;
@@ -152,7 +152,7 @@ impl Options {
     }
 }
 
-fn network(text: &str) -> Result<IpNet> {
+fn parse_network(text: &str) -> Result<IpNet> {
     let parsed = text.trim().parse().or_else(|_| text.trim().parse::<IpAddr>().map(IpNet::from));
     Ok(parsed.context("write a network as in 10.0.0.0/24, or one IP address")?.trunc())
 }

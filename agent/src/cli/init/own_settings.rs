@@ -1,4 +1,4 @@
-//! Finds the own settings in `settings/` that would silently have no effect.
+//! Finds custom settings in `settings/` that would silently have no effect.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use crate::config::unknown_keys_in;
 
 const EXTENSIONS: [&str; 4] = [".yml", ".yaml", ".conf", ".ini"];
 
-/// Refuses a misnamed file. Returns warnings about unknown keys, and about a directory that belongs to no member yet.
+/// Fails on a misnamed file. Returns warnings about unknown keys, and about a directory that belongs to no member yet.
 pub(super) fn review(cluster: &Cluster, directory: &Directory) -> Result<Vec<String>> {
     let mut warnings = review_files(SETTINGS, directory)?;
     for name in names_in(SETTINGS, directory) {
@@ -42,7 +42,7 @@ fn review_files(parent: &str, directory: &Directory) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// Without hidden files, which editors and version control leave.
+/// Returns the sorted names in `parent`. Skips hidden files, which editors and version control create.
 fn names_in(parent: &str, directory: &Directory) -> Vec<String> {
     let entries = fs::read_dir(directory.path_of(parent)).into_iter().flatten().flatten();
     let mut names = Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| !name.starts_with('.')));

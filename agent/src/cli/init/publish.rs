@@ -1,4 +1,4 @@
-//! Writes the files that follow from the description: each member's directory, and the administrator's files.
+//! Generates the files from the description: each member's directory, and the administrator's files.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -14,15 +14,15 @@ use crate::cli::cluster::pending::Pending;
 use crate::cli::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, SETTINGS, random_id};
 use crate::cli::directory::Directory;
 
-/// Which certificates a run issues.
+/// The options for issuing certificates.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct Certificates {
-    /// Otherwise only the missing ones.
+    /// Whether to renew all certificates. Otherwise only missing ones are issued.
     pub(in crate::cli) must_renew: bool,
     pub(in crate::cli) days: u16,
 }
 
-/// Refuses a new member whose directory exists.
+/// Fails if the directory of a new member already exists.
 pub(super) fn ensure_free(member: &Member, directory: &Directory) -> Result<()> {
     ensure!(
         !directory.has(&member.name),
@@ -32,7 +32,7 @@ pub(super) fn ensure_free(member: &Member, directory: &Directory) -> Result<()> 
     Ok(())
 }
 
-/// Brings all files up to date, and begins a new revision if that changes a member's. Returns remarks for the user.
+/// Updates all files, and starts a new revision if any member's files change. Returns remarks for the user.
 pub(in crate::cli) fn publish(cluster: &mut Cluster, directory: &mut Directory, certificates: Certificates) -> Result<Vec<String>> {
     let mut publisher = Publisher {
         former: read_baselines(directory)?,
@@ -45,7 +45,7 @@ pub(in crate::cli) fn publish(cluster: &mut Cluster, directory: &mut Directory, 
     };
     let manifests = publisher.cluster.members.iter().map(|member| publisher.write_member(member)).collect::<Result<Vec<_>>>()?;
     let has_changed_a_member = publisher.has_changed_a_member;
-    publisher.write_own_files()?;
+    publisher.write_admin_files()?;
     let Publisher { baselines, mut remarks, .. } = publisher;
     remarks.extend(own_settings::review(cluster, directory)?);
 
@@ -67,7 +67,7 @@ fn read_baselines(directory: &Directory) -> Result<Baselines> {
     serde_json::from_str(&text).with_context(|| format!("cannot use {}; restore it from your backup", directory.path_of(GENERATED)))
 }
 
-/// The files in `settings/` that apply to one of the member's files.
+/// Returns the files in `settings/` that apply to one of the member's files.
 fn layers_of(member: &Member, file: &str) -> [(Layer, String); 2] {
     [(Layer::All, format!("{SETTINGS}/{file}")), (Layer::Member, format!("{SETTINGS}/{}/{file}", member.name))]
 }
@@ -76,8 +76,9 @@ struct Publisher<'a> {
     cluster: &'a Cluster,
     directory: &'a mut Directory,
     certificates: Certificates,
-    /// The baselines before and after this run.
+    /// The baselines from before this run.
     former: Baselines,
+    /// The baselines after this run.
     baselines: Baselines,
     remarks: Vec<String>,
     has_changed_a_member: bool,
@@ -91,24 +92,24 @@ impl Publisher<'_> {
 
         let mut files = Files::new();
         let configuration = kind.configuration();
-        self.write_with_own_settings(member, &configuration, &generated.remove(&configuration).unwrap_or_default(), &mut files)?;
+        self.write_with_layers(member, &configuration, &generated.remove(&configuration).unwrap_or_default(), &mut files)?;
         if kind == Kind::Node {
-            self.retire_scripts(member, &bundle::settings_in(&files, kind)?)?;
+            self.remove_legacy_scripts(member, &bundle::settings_in(&files, kind)?)?;
             generated.extend(self.files_of_node(member, &mut files)?);
         }
         for name in cluster.shared_files(kind) {
             generated.insert(kind.copy_of(&name), self.directory.read(&name)?);
         }
         for (name, content) in &generated {
-            self.write_with_own_settings(member, name, content, &mut files)?;
+            self.write_with_layers(member, name, content, &mut files)?;
         }
         self.write_certificate(Some(member))?;
         let names = Vec::from_iter(files.into_keys().chain([format!("{kind}.crt"), format!("{kind}.key")]));
 
-        let is_retired = |name: &String| name == CONFIGURATION || SCRIPTS.iter().any(|(script, _)| script == name);
-        for name in earlier.iter().flat_map(|earlier| &earlier.files).filter(|name| !names.contains(name) && !is_retired(name)) {
+        let is_legacy_file = |name: &String| name == CONFIGURATION || SCRIPTS.iter().any(|(script, _)| script == name);
+        for name in earlier.iter().flat_map(|earlier| &earlier.files).filter(|name| !names.contains(name) && !is_legacy_file(name)) {
             self.directory.remove(&format!("{}/{name}", member.name));
-            // `apply` removes a finished recovery without being told.
+            // Only a removed layer needs a new revision. `apply` removes the file of a finished recovery automatically.
             self.has_changed_a_member |= is_layer(name);
         }
         let member_file = kind.member_file().map(|name| format!("{}/{name}", member.name));
@@ -118,7 +119,7 @@ impl Publisher<'_> {
         Ok(self.manifest(member, names, earlier))
     }
 
-    /// A damaged manifest is written again.
+    /// Returns the member's existing manifest. A damaged one is ignored, and so gets rewritten.
     fn earlier_manifest(&self, member: &Member) -> Option<Manifest> {
         let text = self.directory.read(&format!("{}/{MANIFEST}", member.name)).ok()?;
         Manifest::parse(&text).ok()
@@ -127,10 +128,10 @@ impl Publisher<'_> {
     fn manifest(&self, member: &Member, files: Vec<String>, earlier: Option<Manifest>) -> Manifest {
         let cluster = self.cluster;
         let is_node = member.kind == Kind::Node;
-        // The node that is installed first. An adopted server comes last.
-        let is_late = |node: &&Member| (cluster.pending.joining.contains(&node.name), cluster.adopted_by(node).is_some());
-        let is_first_node = cluster.of_kind(Kind::Node).min_by_key(is_late) == Some(member);
-        // Once a change is deployed, every host has its own record.
+        // Find the node that is installed first. Joining nodes and an adopted server come later.
+        let install_order = |node: &&Member| (cluster.pending.joining.contains(&node.name), cluster.adopted_by(node).is_some());
+        let is_first_node = cluster.of_kind(Kind::Node).min_by_key(install_order) == Some(member);
+        // Once a change is deployed, every host has a state file with its baselines.
         let released = match earlier {
             Some(earlier) if !cluster.pending.is_empty() => earlier.released,
             Some(_) => Baselines::new(),
@@ -154,40 +155,40 @@ impl Publisher<'_> {
         }
     }
 
-    /// Moves the edits in the `pgbackrest.conf` of an earlier version to the own settings, and removes that file and the scripts.
-    fn retire_scripts(&mut self, node: &Member, settings: &Value) -> Result<()> {
-        let of_node = |file: &str| format!("{}/{file}", node.name);
-        let name = of_node(CONFIGURATION);
+    /// Moves the edits in the `pgbackrest.conf` of an earlier version to the custom settings, and removes that file and the scripts.
+    fn remove_legacy_scripts(&mut self, node: &Member, settings: &Value) -> Result<()> {
+        let node_file = |file: &str| format!("{}/{file}", node.name);
+        let name = node_file(CONFIGURATION);
         let installed = self.directory.read_if_present(&name)?.filter(|text| pgbackrest::is_installed_copy(text));
         if let Some((present, baselines)) = installed.as_ref().zip(self.former.get(&name)) {
             let layers = [format!("{SETTINGS}/{CONFIGURATION}"), format!("{SETTINGS}/{name}")];
-            let edits = pgbackrest::edits_in(present, &self.directory.path_of(&name), baselines, &self.own(&layers, false)?)?;
+            let edits = pgbackrest::edits_in(present, &self.directory.path_of(&name), baselines, &self.read_layers(&layers, false)?)?;
             self.move_edits(&name, &layers, edits);
         }
         let mut scripts = Files::new();
         for (script, _) in SCRIPTS {
-            scripts.extend(self.directory.read_if_present(&of_node(script))?.map(|text| (script.to_owned(), text)));
+            scripts.extend(self.directory.read_if_present(&node_file(script))?.map(|text| (script.to_owned(), text)));
         }
         let unused = pgbackrest::unused_scripts(&scripts, settings, &self.directory.path_of(&node.name))?;
-        // A member on loopback runs these very files, until its agent has replaced the configuration.
+        // A loopback member uses these files directly, until its agent has replaced the configuration.
         if self.cluster.is_local && installed.is_some() {
             return Ok(());
         }
         for file in unused.into_iter().chain(installed.map(|_| CONFIGURATION)) {
-            self.directory.remove(&of_node(file));
+            self.directory.remove(&node_file(file));
         }
         Ok(())
     }
 
-    /// The generated files of a node other than its configuration. Writes the user's options for pgBackRest, and adds them to `own`.
-    fn files_of_node(&mut self, node: &Member, own: &mut Files) -> Result<Files> {
+    /// Returns a node's generated files other than its configuration. Writes the user's pgBackRest options, and adds them to `layers`.
+    fn files_of_node(&mut self, node: &Member, layers: &mut Files) -> Result<Files> {
         let cluster = self.cluster;
         // A lost directory is rebuilt from this copy.
         let record = Cluster { revisions: Vec::new(), pending: Pending::default(), observed_ttl: None, ..cluster.clone() };
         let mut files = Files::from([(RECORD.to_owned(), to_json(&record)?)]);
         if let Some(repository) = &cluster.backups {
             files.extend(backup::node_files(Use::Backup, repository, cluster.encrypts_backups(), self.directory)?);
-            self.write_layers(node, Use::Backup.configuration(), Syntax::Ini, own)?;
+            self.write_layers(node, Use::Backup.configuration(), Syntax::Ini, layers)?;
         }
         if let Some(key) = files.get(ENCRYPTION_KEY) {
             let name = format!("{}/{ENCRYPTION_KEY}", node.name);
@@ -198,7 +199,7 @@ impl Publisher<'_> {
         }
         if let Some(origin) = &cluster.origin {
             files.extend(backup::node_files(Use::Recovery, &origin.repository, origin.is_encrypted, self.directory)?);
-            self.write_layers(node, Use::Recovery.configuration(), Syntax::Ini, own)?;
+            self.write_layers(node, Use::Recovery.configuration(), Syntax::Ini, layers)?;
             files.insert(RECOVERY.to_owned(), render::recovery(cluster, origin));
         }
         if cluster.adopted.is_some() {
@@ -208,7 +209,7 @@ impl Publisher<'_> {
     }
 
     /// Writes one of the member's files and the description's layers for it, and adds them to `files`.
-    fn write_with_own_settings(&mut self, member: &Member, file: &str, generated: &str, files: &mut Files) -> Result<()> {
+    fn write_with_layers(&mut self, member: &Member, file: &str, generated: &str, files: &mut Files) -> Result<()> {
         let name = format!("{}/{file}", member.name);
         let Some(syntax) = Syntax::of(file) else {
             files.insert(file.to_owned(), generated.to_owned());
@@ -230,10 +231,10 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    fn own(&self, layers: &[String], may_conflict: bool) -> Result<Vec<Own>> {
-        let own =
+    fn read_layers(&self, layers: &[String], may_conflict: bool) -> Result<Vec<Own>> {
+        let read_layer =
             |layer: &String| Ok(Own { path: self.directory.path_of(layer), text: self.directory.read_if_present(layer)?, may_conflict });
-        layers.iter().map(own).collect()
+        layers.iter().map(read_layer).collect()
     }
 
     /// Writes the `edits` of the file `name` to the last of the `layers`.
@@ -252,7 +253,7 @@ impl Publisher<'_> {
             baselines: self.former.get(name).map_or(&[], Vec::as_slice),
             present: present.as_deref(),
             generated,
-            own: &self.own(layers, may_conflict)?,
+            own: &self.read_layers(layers, may_conflict)?,
             known_partners: &self.cluster.all_partners(),
         };
         let replaced = replacement.decide()?;
@@ -273,7 +274,7 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// Writes the certificate of a member, or with `None` that of the administrator. An existing key stays, so that only one file changes.
+    /// Writes the certificate of a member or, with `None`, of the administrator. Keeps an existing key, so that only one file changes.
     fn write_certificate(&mut self, holder: Option<&Member>) -> Result<()> {
         let stem = holder.map_or_else(|| ADMIN.to_owned(), |member| format!("{}/{}", member.name, member.kind));
         let (certificate_file, key_file) = (format!("{stem}.crt"), format!("{stem}.key"));
@@ -292,10 +293,10 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    fn write_own_files(&mut self) -> Result<()> {
+    fn write_admin_files(&mut self) -> Result<()> {
         self.write_certificate(None)?;
-        let own_settings = [Layer::Local.of(CONTROL_TOOL)];
-        self.replace(CONTROL_TOOL, Syntax::Yaml, &render::control_tool(self.cluster), &own_settings, false)?;
+        let layers = [Layer::Local.of(CONTROL_TOOL)];
+        self.replace(CONTROL_TOOL, Syntax::Yaml, &render::control_tool(self.cluster), &layers, false)?;
         let job = render::prometheus(self.cluster);
         if self.write_opaque(PROMETHEUS, &job).is_err() {
             self.baselines.insert(PROMETHEUS.to_owned(), vec![baseline(PROMETHEUS, &job)]);
@@ -307,7 +308,7 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// A file that the user has written or edited stays, and may be outdated from then on.
+    /// Writes a file of connection settings. A file that the user has written or edited is kept, and may become outdated.
     fn write_connection(&mut self, name: &str, variables: String) -> Result<()> {
         let generated = baseline(name, &variables);
         let is_generated = |present: &str| {

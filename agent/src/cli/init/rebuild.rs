@@ -1,4 +1,4 @@
-//! `--rebuild`: restores a lost directory from copies of the hosts' files. No host has the CA's key, so the cluster gains a second CA.
+//! `--rebuild`: restores a lost directory from copies of the hosts' files. No host has the CA's key, so a second CA is added.
 
 use std::fs;
 
@@ -15,7 +15,7 @@ use crate::cli::directory::Directory;
 
 const HINT: &str = "hint: copy /etc/quorate from each member's host into this directory, under the member's name";
 
-/// Returns the description. Only the keys and certificates of the copies stay in the members' directories.
+/// Rebuilds and returns the description. Of the copied files, only the keys and certificates remain in the members' directories.
 pub(super) fn make(directory: &mut Directory) -> Result<Cluster> {
     let names = fs::read_dir(directory.path()).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let copy = names.map(|name| format!("{name}/{RECORD}")).find(|copy| directory.has(copy));
@@ -23,7 +23,7 @@ pub(super) fn make(directory: &mut Directory) -> Result<Cluster> {
     let mut cluster = Cluster::parse(&directory.read(&copy)?).with_context(|| format!("cannot use {}", directory.path_of(&copy)))?;
 
     let mut revisions = Vec::new();
-    // The host of a member without a copy may be gone for good. The user can remove that member.
+    // Skip members without a copy, whose hosts may be permanently lost. The user can remove those members.
     for member in cluster.members.iter().filter(|member| directory.has(&member.name)).cloned().collect::<Vec<_>>() {
         let file = format!("{}/{}", member.name, State::file(member.kind));
         let state = State::parse(&directory.read(&file)?).with_context(|| format!("cannot use {}", directory.path_of(&file)))?;
@@ -65,13 +65,13 @@ pub(super) fn make(directory: &mut Directory) -> Result<Cluster> {
 }
 
 fn restore_shared_files(cluster: &Cluster, node: &Member, directory: &mut Directory) -> Result<()> {
-    let own_ca = cluster.backups.iter().filter(|repository| repository.has_own_ca()).map(|_| Use::Backup.ca_file().to_owned());
+    let ca_file = cluster.backups.iter().filter(|repository| repository.has_own_ca()).map(|_| Use::Backup.ca_file().to_owned());
     let key = cluster.encrypts_backups().then(|| Use::Backup.encryption_key().to_owned());
     if let Some(name) = &key {
-        let of_node = directory.read(&format!("{}/{name}", node.name))?;
-        ensure_key_stays(&directory.path_of(name), directory.read_if_present(name)?.as_deref(), &of_node)?;
+        let node_key = directory.read(&format!("{}/{name}", node.name))?;
+        ensure_key_stays(&directory.path_of(name), directory.read_if_present(name)?.as_deref(), &node_key)?;
     }
-    for name in cluster.shared_files(Kind::Node).into_iter().chain(own_ca).chain(key) {
+    for name in cluster.shared_files(Kind::Node).into_iter().chain(ca_file).chain(key) {
         directory.write(&name, directory.read(&format!("{}/{name}", node.name))?);
     }
     if cluster.backups.as_ref().is_some_and(|repository| repository.directory().is_none()) {

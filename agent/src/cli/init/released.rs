@@ -1,4 +1,4 @@
-//! Migrates a directory of format 1 or 2. Those versions kept no baselines, so this module derives them from the record.
+//! Migrates a directory of format 1 or 2. Those versions kept no baselines, so this module derives them from `cluster.json`.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -10,8 +10,8 @@ use crate::cli::bundle::{Baselines, baseline, to_json};
 use crate::cli::cluster::{Cluster, FORMAT, Kind, Member};
 use crate::cli::directory::Directory;
 
-/// The settings that one of those versions did not write yet. Their absence is no edit.
-const LATER_SETTINGS: [&str; 9] = [
+/// The settings that format 1 or 2 did not have yet. Their absence does not count as an edit.
+const NEWER_SETTINGS: [&str; 9] = [
     "/quorate/include",
     "/quorate/member_file",
     "/quorate/reserve_file",
@@ -22,9 +22,9 @@ const LATER_SETTINGS: [&str; 9] = [
     "/bootstrap/dcs/postgresql/parameters/max_replication_slots",
     "/bootstrap/dcs/synchronous_node_count",
 ];
-const LATER_RULE: &str = "hostssl all all ::1/128 scram-sha-256\n";
+const NEWER_RULE: &str = "hostssl all all ::1/128 scram-sha-256\n";
 
-/// Brings `cluster` to the current format. Its members count as deployed, and a recovery as finished.
+/// Migrates `cluster` to the current format. Treats its members as deployed, and any recovery as finished.
 pub(super) fn migrate(cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
     if cluster.format == FORMAT {
         return Ok(());
@@ -46,13 +46,13 @@ pub(super) fn migrate(cluster: &mut Cluster, directory: &mut Directory) -> Resul
     Ok(())
 }
 
-/// The part of the directory's `baselines` that belongs to `member`.
+/// Returns the part of the directory's `baselines` that belongs to `member`.
 pub(super) fn of_member(baselines: &Baselines, member: &Member) -> Baselines {
     let prefix = format!("{}/", member.name);
     baselines.iter().filter_map(|(name, versions)| Some((name.strip_prefix(&prefix)?.to_owned(), versions.clone()))).collect()
 }
 
-/// The user may have moved the member's directory to its host.
+/// Reads the member's existing configuration. It may be missing, because the user may have moved the member's directory to its host.
 fn present_settings(member: &Member, directory: &Directory) -> Result<Value> {
     let name = format!("{}/{}", member.name, member.kind.configuration());
     Syntax::Yaml.parse(&directory.read_if_present(&name)?.unwrap_or_default(), &directory.path_of(&name))
@@ -84,16 +84,16 @@ fn files_of(member: &Member, settings: &Value, cluster: &Cluster, directory: &Di
     Ok(files)
 }
 
-/// The baselines of a file that this version would write as `content`.
+/// Returns the baselines of a file that this version would write as `content`, including the variant that older versions wrote.
 fn versions(file: &str, content: &str) -> Result<Vec<String>> {
     let mut versions = vec![baseline(file, content)];
     match Syntax::of(file) {
         Some(Syntax::Yaml) => {
             let mut settings = Syntax::Yaml.parse(content, file)?;
-            LATER_SETTINGS.iter().for_each(|pointer| remove(&mut settings, pointer));
+            NEWER_SETTINGS.iter().for_each(|pointer| remove(&mut settings, pointer));
             versions.push(Syntax::Yaml.write(&settings));
         }
-        Some(Syntax::Whole) => versions.push(content.replace(LATER_RULE, "")),
+        Some(Syntax::Whole) => versions.push(content.replace(NEWER_RULE, "")),
         Some(Syntax::Ini) => versions.push(content.replace(render::CLIENT_SETTINGS, "")),
         _ => {}
     }

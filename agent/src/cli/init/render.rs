@@ -1,4 +1,4 @@
-//! The text of the configuration files. Pure.
+//! Renders the configuration files. No I/O.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,21 +13,21 @@ use crate::cli::cluster::repository::Origin;
 use crate::cli::cluster::{ADMIN, Adopted, CA_CERT, Cluster, DEFAULT_TTL, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
 use crate::config::{USUAL_LOWEST_TTL, yaml};
 
-/// Where the systemd units read their files.
+/// The directory from which the systemd units read their files.
 pub(in crate::cli) const INSTALLED: &str = "/etc/quorate";
 
 /// The parameters that limit the number of nodes, and their default.
 pub(in crate::cli) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
 pub(in crate::cli) const DEFAULT_REPLICATION_LIMIT: usize = 10;
 
-/// Patroni's default, in seconds.
+/// Patroni's default `primary_start_timeout`, in seconds.
 const DEFAULT_START_TIMEOUT: u32 = 300;
 
-/// The lines of `pgbouncer.ini` that admit ordinary applications: 1,000 clients beside the console sessions of the router. pgJDBC and
-/// others send `extra_float_digits` when they log in, and PostgreSQL's default gives the same precision.
+/// The lines of `pgbouncer.ini` that ordinary applications need. They allow 1,000 clients in addition to the router's console sessions,
+/// and ignore `extra_float_digits`, which pgJDBC and others send at login. PostgreSQL's default gives the same precision.
 pub(super) const CLIENT_SETTINGS: &str = "max_client_conn = 1010\nignore_startup_parameters = extra_float_digits\n";
 
-/// The configuration files of `member`, whose directory is written to `path`.
+/// Returns the configuration files of `member`, whose directory is written to `path`.
 pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
     let Member { kind, name, .. } = member;
     let head = format!(
@@ -53,8 +53,8 @@ pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
         }
         Kind::Witness => vec![head + &store, quorate],
         Kind::Router => {
-            let (section, of_pgbouncer) = router(cluster, member, path);
-            files = of_pgbouncer;
+            let (section, pgbouncer_files) = router(cluster, member, path);
+            files = pgbouncer_files;
             vec![head + &scope(cluster), store, client("router"), quorate + &section]
         }
     };
@@ -62,13 +62,13 @@ pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
     files
 }
 
-/// The data directory in the `settings` of a node, whose directory is written to `path`.
+/// Returns the data directory in the `settings` of a node, whose directory is written to `path`.
 pub(super) fn data_dir_in(settings: &Value, cluster: &Cluster, node: &Member, path: &str) -> String {
     let Some(configured) = settings["postgresql"]["data_dir"].as_str() else { return cluster.data_dir_of(node, path) };
     Path::new(if cluster.is_local { path } else { INSTALLED }).join(configured).to_string_lossy().into_owned()
 }
 
-/// The administrator's file, as the record's format had it.
+/// Renders the administrator's `quoratectl.yml`, with the settings that the cluster's format version has.
 pub(super) fn control_tool(cluster: &Cluster) -> String {
     let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));
     let mut logins = client(ADMIN);
@@ -87,7 +87,7 @@ pub(super) fn control_tool(cluster: &Cluster) -> String {
     [head, store(cluster, None), logins, quorate_with(&settings, &secrets)].join("\n")
 }
 
-/// The administrator's password file for libpq.
+/// Renders the administrator's password file for libpq.
 pub(super) fn pgpass(cluster: &Cluster, password: &str) -> String {
     format!("*:*:*:{}:{password}", cluster.roles().administrator)
 }
@@ -100,7 +100,8 @@ fn raft_names(cluster: &Cluster) -> String {
     format!("  raft_names: {{{}}}\n", Vec::from_iter(names).join(", "))
 }
 
-/// A Prometheus configuration that scrapes the nodes. Job names must differ between clusters, and the alert rules need one label.
+/// Renders a Prometheus configuration that scrapes the nodes. Job names must differ between clusters, so it also sets the common
+/// `job` label that the alert rules need.
 pub(super) fn prometheus(cluster: &Cluster) -> String {
     let job = text(&format!("quorate-{}", cluster.name));
     let targets = flow_list(cluster.of_kind(Kind::Node).map(|node| node.address(cluster.ports.rest)));
@@ -122,14 +123,14 @@ fn flow_list(items: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", Vec::from_iter(items.into_iter().map(|item| json!(item).to_string())).join(", "))
 }
 
-/// `value` as a YAML string on one line.
+/// Formats `value` as a YAML string on one line.
 fn text(value: &str) -> String {
     let list = yaml::flow(&json!([value]));
     let item = list.strip_prefix('[').and_then(|rest| rest.strip_suffix("]\n")).filter(|item| !item.contains('\n'));
     item.map_or_else(|| json!(value).to_string(), str::to_owned)
 }
 
-/// One indented line for each item.
+/// Formats each item as one indented line.
 fn lines(indent: usize, items: impl IntoIterator<Item = String>) -> String {
     items.into_iter().map(|item| " ".repeat(indent) + &item + "\n").collect()
 }
@@ -148,12 +149,12 @@ fn scope(cluster: &Cluster) -> String {
     format!("scope: {}\n{}", text(&cluster.name), lines(0, namespace))
 }
 
-/// The path of `name` among what `member` writes.
+/// Returns the path of `name` in the directory that `member` writes to, as a YAML string.
 fn in_home(cluster: &Cluster, member: &Member, name: &str) -> String {
     text(&cluster.home_of(member).map_or_else(|| name.to_owned(), |home| format!("{home}/{name}")))
 }
 
-/// A host may resolve its own name to a loopback address, so a member with a DNS name listens on all addresses.
+/// Returns the listen address. A member with a DNS name listens on all addresses, because a host may resolve its own name to loopback.
 fn listen_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
     if cluster.is_local || is_address(&member.host) {
         return &member.host;
@@ -161,7 +162,7 @@ fn listen_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
     if member.is_dual_stack { "*" } else { "0.0.0.0" }
 }
 
-/// Where `member` listens for clients. An extra certificate name may be a virtual IP, which the host has only at times.
+/// Returns the listen address for clients. An extra certificate name may be a virtual IP, which the host does not always have.
 fn client_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
     if cluster.is_local || cluster.cert_names.is_empty() { listen_host(cluster, member) } else { "*" }
 }
@@ -191,7 +192,7 @@ fn client(stem: &str) -> String {
     format!("ctl: {{cacert: ca.crt, certfile: {stem}.crt, keyfile: {stem}.key, authentication: {{username: {ADMIN}}}}}\n")
 }
 
-/// The store's section for a member, or for the administrator.
+/// Renders the store's section for a member or, with `None`, for the administrator.
 fn store(cluster: &Cluster, member: Option<&Member>) -> String {
     if let Some(store) = &cluster.store {
         return yaml::block(&json!({&store.section: store.options}));
@@ -199,7 +200,7 @@ fn store(cluster: &Cluster, member: Option<&Member>) -> String {
     let (port, mut keys) = (cluster.ports.raft, Vec::new());
     if let Some(voter) = member.filter(|member| member.kind != Kind::Router) {
         let address = voter.address(port);
-        // Raft has no `*`.
+        // Raft does not accept `*` as an address.
         let listen = listen(&listen_host(cluster, voter).replace('*', "::"), voter, port);
         keys.push(format!("self_addr: {}", text(&address)));
         keys.extend((listen != address).then(|| format!("bind_addr: {}", text(&listen))));
@@ -223,7 +224,7 @@ fn bootstrap(cluster: &Cluster) -> String {
     section
 }
 
-/// The content of [`RECOVERY`].
+/// Renders the content of [`RECOVERY`].
 pub(super) fn recovery(cluster: &Cluster, origin: &Origin) -> String {
     let source = lines(4, backup::render::recovery(origin));
     let secret = lines(2, backup::render::recovery_secret(origin));
@@ -239,7 +240,7 @@ quorate:
     )
 }
 
-/// The initial dynamic configuration, indented by four blanks.
+/// Renders the initial dynamic configuration, indented by four spaces.
 fn dynamic(cluster: &Cluster) -> String {
     let rest = match &cluster.adopted {
         None => {
@@ -254,7 +255,7 @@ fn dynamic(cluster: &Cluster) -> String {
             format!("      parameters:\n{parameters}{rules}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
         }
     };
-    let settings = lines(4, [timings(cluster), start_timeout(cluster), own_dynamic_settings(cluster), replication(cluster)].concat());
+    let settings = lines(4, [timings(cluster), start_timeout(cluster), quorate_dynamic_settings(cluster), replication(cluster)].concat());
     format!(
         "{settings}    postgresql:
       use_pg_rewind: true  # a former primary rejoins without a base backup
@@ -263,12 +264,13 @@ fn dynamic(cluster: &Cluster) -> String {
     )
 }
 
-/// All standbys are cloned at once, and each clone takes two WAL senders and up to two slots. Two more stay for other consumers.
+/// Returns the number of WAL senders and slots that the cluster needs. All standbys are cloned at once, and each clone uses two WAL
+/// senders and up to two slots. Two more are reserved for other consumers.
 pub(in crate::cli) fn replication_limit(cluster: &Cluster) -> usize {
     2 * cluster.of_kind(Kind::Node).count()
 }
 
-/// `parameters` with enough WAL senders and slots for the cluster.
+/// Returns `parameters` with enough WAL senders and slots for the cluster.
 fn with_replication_limits(cluster: &Cluster, mut parameters: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let needed = replication_limit(cluster);
     for name in REPLICATION_LIMITS {
@@ -280,7 +282,7 @@ fn with_replication_limits(cluster: &Cluster, mut parameters: BTreeMap<String, S
     parameters
 }
 
-/// The settings that follow from `ttl`. The store gets the longest timeout that `loop_wait + 2 * retry_timeout <= ttl` allows.
+/// Returns the settings derived from `ttl`. `retry_timeout` is the largest value that `loop_wait + 2 * retry_timeout <= ttl` allows.
 fn timings(cluster: &Cluster) -> Vec<String> {
     let Some(ttl) = cluster.ttl else { return Vec::new() };
     let loop_wait = (ttl / 5).clamp(1, 10);
@@ -295,13 +297,14 @@ fn timings(cluster: &Cluster) -> Vec<String> {
     settings
 }
 
-/// Patroni's default would leave the cluster without writes for five minutes, although a standby has every commit.
+/// Returns `primary_start_timeout`. Patroni's default would block writes for five minutes, although a standby has every commit.
 fn start_timeout(cluster: &Cluster) -> Vec<String> {
     let seconds = (2 * u32::from(cluster.ttl.unwrap_or(DEFAULT_TTL))).min(DEFAULT_START_TIMEOUT);
     vec![format!("primary_start_timeout: {seconds}  # a crashed primary that recovers for longer is replaced")]
 }
 
-/// An election in quorum mode needs several standbys. With Raft, a majority of the hosts must respond anyway.
+/// Returns the synchronous replication settings. An election in quorum mode needs several standbys to respond. That suits embedded
+/// Raft, which needs a majority of the hosts anyway.
 fn replication(cluster: &Cluster) -> Vec<String> {
     if !cluster.has_quorum_mode {
         return vec!["synchronous_mode: true  # commits wait for a standby, if one is available".to_owned()];
@@ -312,14 +315,15 @@ fn replication(cluster: &Cluster) -> Vec<String> {
     ]
 }
 
-fn own_dynamic_settings(cluster: &Cluster) -> Vec<String> {
+fn quorate_dynamic_settings(cluster: &Cluster) -> Vec<String> {
     let low_ttl = cluster.ttl.filter(|ttl| *ttl < USUAL_LOWEST_TTL).map(|_| "low_ttl: true".to_owned());
     let schedule = cluster.backups.as_ref().map(|_| format!("backup_schedule: '{SCHEDULE}', backup_retention_days: {RETENTION_DAYS}"));
     let settings = Vec::from_iter(low_ttl.into_iter().chain([format!("restart_timeout: {DEFAULT_START_TIMEOUT}")]).chain(schedule));
     vec![format!("quorate: {{{}}}", settings.join(", "))]
 }
 
-/// With the default margin of 5 s, a watchdog would reset the machine during a store outage that a short `ttl` otherwise tolerates.
+/// Renders the `watchdog` section for a short `ttl`. With the default margin of 5 s, the watchdog would reset the machine during a
+/// store outage that the cluster otherwise tolerates.
 fn watchdog(cluster: &Cluster) -> Option<String> {
     let is_short = cluster.ttl.is_some_and(|ttl| ttl < USUAL_LOWEST_TTL);
     is_short.then(|| "watchdog:  # used only if the agent may write to /dev/watchdog\n  safety_margin: 2\n".to_owned())
@@ -337,15 +341,15 @@ pub(in crate::cli) fn client_rule(network: &str) -> String {
     format!("hostssl all all {network} scram-sha-256")
 }
 
-/// The last access rule, which admits the routers and the administrator from anywhere.
+/// Returns the last access rule, which admits the routers and the administrator from any address.
 pub(in crate::cli) fn last_rule() -> String {
     with_certificate("all", "all")
 }
 
-/// Members are recognized by their certificates, so a new or moved member needs no new rule.
+/// Returns the access rules for members. They are identified by certificate, so a new or moved member needs no new rule.
 fn member_rules(cluster: &Cluster) -> Vec<String> {
     let Roles { superuser, replication, rewind, .. } = cluster.roles();
-    // People log in as `postgres` without a certificate. The rules of an existing server or a backup may not admit another superuser.
+    // Administrators log in as `postgres` without a certificate. Inherited rules of a server or backup may admit no other superuser.
     let is_internal = cluster.has_agent_superuser || cluster.adopted.is_some();
     let internal = if is_internal { format!("{superuser},{replication},{rewind}") } else { format!("{replication},{rewind}") };
     vec![with_certificate("replication", replication), with_certificate("all", &internal)]
@@ -373,7 +377,7 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
     let has_own_socket = cluster.is_local || cluster.data_dir.is_some() || member.data_dir.is_some();
     let mut socket = has_own_socket.then(|| "'..'  # beside the data directory".to_owned());
     if let Some(server) = cluster.adopted_by(member) {
-        listen = format!("{}:{port}", widened(&server.listen_addresses, client_host(cluster, member)));
+        listen = format!("{}:{port}", with_host(&server.listen_addresses, client_host(cluster, member)));
         directories = format!("data_dir: {}\n  config_dir: {}", text(&server.data_dir), text(&server.config_dir));
         socket = server.socket_dirs.as_deref().map(text);
     }
@@ -409,8 +413,8 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
     )
 }
 
-/// A server's `listen_addresses` with `host` added. It comes first, because the certificate names it.
-fn widened(addresses: &str, host: &str) -> String {
+/// Returns a server's `listen_addresses` with `host` added. `host` comes first, because the certificate names it.
+fn with_host(addresses: &str, host: &str) -> String {
     let others = addresses.split(',').map(str::trim).filter(|other| !other.is_empty() && *other != host);
     let all = Vec::from_iter([host].into_iter().chain(others));
     if all.iter().any(|host| ["*", "0.0.0.0", "::"].contains(host)) {
@@ -426,7 +430,7 @@ fn quorate(cluster: &Cluster, member: &Member) -> String {
     let included = Vec::from_iter(recovery.into_iter().chain(layers)).join(", ");
     let mut settings = vec![format!("include: [{included}]  # those that exist override this file")];
     let target = cluster.origin.as_ref().filter(|_| member.is_founder).and_then(|origin| origin.time.as_ref());
-    // This file outlasts the one with the setting.
+    // Record the target as a comment, because the recovery file is removed later.
     settings.extend(target.map(|time| format!("# The cluster begins as a recovery, for which {RECOVERY} sets target_time: {time}")));
     let mut secrets = Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file))));
     if kind == Kind::Node {
@@ -435,7 +439,7 @@ fn quorate(cluster: &Cluster, member: &Member) -> String {
     }
     settings
         .extend(kind.member_file().map(|file| format!("member_file: {file}  # the agent writes it, and then waits for missing volumes")));
-    // The nodes of a trial share the volume of this directory, and get no reserve.
+    // The nodes of a loopback trial share the volume of this directory, and get no reserve file.
     if let Some(home) = cluster.home_of(member).filter(|_| kind == Kind::Node) {
         let file = text(&format!("{}.reserve", cluster.data_dir_of(member, &home)));
         settings.push(format!("reserve_file: {file}  # on the volume of pg_wal; a restart on a full volume releases it"));
@@ -447,13 +451,13 @@ fn quorate(cluster: &Cluster, member: &Member) -> String {
     quorate_with(&lines(2, settings), &secrets)
 }
 
-/// The section `quorate`, with the lines of further `settings`.
+/// Renders the `quorate` section with the additional lines in `settings`.
 fn quorate_with(settings: &str, secrets: &[(String, String)]) -> String {
     let files = lines(4, secrets.iter().map(|(key, file)| pair((key, file))));
     format!("quorate:\n  relative_paths: true\n{settings}  secret_files:  # read again on reload\n{files}")
 }
 
-/// The section `quorate.router`, and PgBouncer's files, in which paths must be absolute.
+/// Renders the `quorate.router` section and PgBouncer's files, in which paths must be absolute.
 fn router(cluster: &Cluster, member: &Member, path: &str) -> (String, Files) {
     let (etc, sockets) = if cluster.is_local { (path, path) } else { (INSTALLED, "/run/postgresql") };
     let include = format!("{}/databases.ini", cluster.home_of(member).as_deref().unwrap_or(path));
@@ -483,13 +487,13 @@ server_tls_key_file = {etc}/router.key
 "
     );
     let own = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
-    let own = ["127.0.0.0/8", "::1/128"].map(String::from).into_iter().chain(own).map(|network| client_rule(&network));
-    let rules = lines(0, own.chain(client_rules(cluster)));
+    let local_rules = ["127.0.0.0/8", "::1/128"].map(String::from).into_iter().chain(local_rules).map(|network| client_rule(&network));
+    let rules = lines(0, local_rules.chain(client_rules(cluster)));
     let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", rules), ("userlist.txt", database::user_list(cluster))];
     (section, files.map(|(name, content)| (name.to_owned(), content)).into())
 }
 
-/// `value` in a libpq connection string.
+/// Quotes `value` for a libpq connection string.
 pub(in crate::cli) fn conninfo_value(value: &str) -> String {
     if value.contains([' ', '\'', '\\']) { format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'")) } else { value.to_owned() }
 }

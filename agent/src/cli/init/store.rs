@@ -1,4 +1,4 @@
-//! `--store`: turns the URL of an external store into its section and files.
+//! `--store`: converts the URL of an external store into its configuration section and files.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::Files;
 use crate::cli::cluster::Store;
 use crate::cli::directory;
 
-/// Reads `url`, and adds its secrets and the TLS files that it names to `shared`.
+/// Parses `url`, and adds its secrets and the TLS files that it names to `shared`.
 pub(super) fn read(url: &str, registry: &Registry, shared: &mut Files) -> Result<Store> {
     let config = registry.read_url(url).context("cannot use --store")?;
     ensure!(config.section != "raft", "embedded Raft needs no URL\n\nhint: omit --store");
@@ -33,7 +33,7 @@ pub(super) fn read(url: &str, registry: &Registry, shared: &mut Files) -> Result
             *path = file.into();
         }
     }
-    // The URL of a Consul agent or a ZooKeeper ensemble gives these as text, which validation rejects.
+    // The URL of a Consul agent or a ZooKeeper ensemble supplies these options as strings, but validation requires booleans.
     for option in ["use_ssl", "verify", "register_service"] {
         if let Some(switch) = store.options.get(option).and_then(values::bool_word) {
             store.options.insert(option.to_owned(), switch.into());

@@ -1,4 +1,4 @@
-//! The part of a plan in which members join and leave.
+//! Plans the steps with which members join and leave.
 
 use anyhow::{Result, bail, ensure};
 use ha_engine::settings::values;
@@ -14,7 +14,7 @@ const COUNT: &str = "synchronous_node_count";
 #[derive(Clone, Copy)]
 struct Counts {
     present: usize,
-    /// While both the new and the leaving members run.
+    /// The count while both the new and the leaving members are running.
     highest: usize,
     last: usize,
 }
@@ -33,7 +33,7 @@ impl Planner<'_> {
         );
 
         let counts = self.synchronous_counts(live);
-        // Each further standby adds a vote that an election needs, so the count rises before it joins.
+        // Each additional standby raises the number of responses that an election needs, so the count is raised before it joins.
         if let Some(counts) = counts.filter(|counts| !joiners.is_empty() && counts.present < counts.highest) {
             self.add(Step::Configure(COUNT.to_owned(), counts.highest.to_string()));
         }
@@ -44,7 +44,7 @@ impl Planner<'_> {
         for member in &joiners {
             self.join(member, live)?;
         }
-        // A member that is gone leaves first, because that costs nothing and may make room for another to stop.
+        // A member that is down leaves first, because that is always safe and may allow another member to stop.
         let mut leaving = Vec::from_iter(&self.observed.leaving);
         let precedes = |old: &Member, new: &Member| old.name == new.name || old.has_ports_of(new);
         leaving.sort_by_key(|(old, _)| (live.responds(cluster, old), !successors.iter().any(|new| precedes(old, new))));
@@ -116,7 +116,8 @@ impl Planner<'_> {
         live.peers.remove(&self.cluster.raft_address(member));
     }
 
-    /// The counts with which the data survives the loss of as many hosts as Raft. `None` if the user has chosen another.
+    /// Returns the counts with which the data survives as many host failures as Raft does. Returns `None` if the count needs no
+    /// change, or if the user has chosen a different one.
     fn synchronous_counts(&mut self, live: &Live) -> Option<Counts> {
         if !self.pending.changes_members() || values::text(&live.config["synchronous_mode"]) != "quorum" || self.cluster.store.is_some() {
             return None;

@@ -1,4 +1,4 @@
-//! The retention of the backups is in the dynamic configuration. With earlier versions, each host had its own.
+//! Migrates the backup retention to the dynamic configuration. Earlier versions configured it on each host.
 
 use anyhow::{Result, bail};
 
@@ -9,19 +9,19 @@ use crate::cli::deploy::step::Step;
 use crate::cli::init::backup::render::RETENTION_DAYS;
 
 /// The longest retention that the agents accept.
-const MOST_DAYS: u32 = 36_500;
+const MAX_DAYS: u32 = 36_500;
 
 impl Planner<'_> {
-    /// Gives a cluster without a retention the longest that any host has, or the default for a new repository.
+    /// Sets the retention if the cluster has none: to the longest retention of any host, or to the default for a new repository.
     pub(super) fn set_retention(&mut self, live: &Live) -> Result<()> {
         if self.cluster.backups.is_none() || !live.config["quorate"]["backup_retention_days"].is_null() {
             return Ok(());
         }
-        let of_members = self.observed.hosts.iter().filter_map(|(name, host)| Some((name, host.retention.as_ref()?)));
-        let longest = of_members.chain(&self.observed.leaving_retention).max_by_key(|(_, retention)| **retention);
+        let member_retentions = self.observed.hosts.iter().filter_map(|(name, host)| Some((name, host.retention.as_ref()?)));
+        let longest = member_retentions.chain(&self.observed.leaving_retention).max_by_key(|(_, retention)| **retention);
         let days = match longest {
-            Some((_, Retention::Days(days))) => (*days).clamp(1, MOST_DAYS),
-            Some((_, Retention::Forever)) => MOST_DAYS,
+            Some((_, Retention::Days(days))) => (*days).clamp(1, MAX_DAYS),
+            Some((_, Retention::Forever)) => MAX_DAYS,
             Some((name, Retention::Count)) => bail!(
                 "{CONFIGURATION} on the host of {name} keeps a number of backups, and the agent expires them by age\n\n\
                  hint: choose the days with `quoratectl edit-config -s quorate.backup_retention_days=DAYS`"

@@ -8,7 +8,7 @@ use crate::cli::cluster::Cluster;
 use crate::cli::directory::{self, Directory};
 use crate::cli::init::{Options, credentials};
 
-/// The key in a user's `file`.
+/// Reads the key from a `file` that the user has named.
 fn read_key(file: &str) -> Result<String> {
     let text = directory::read(file)?;
     let key = text.trim_start_matches('\u{feff}').trim();
@@ -16,7 +16,7 @@ fn read_key(file: &str) -> Result<String> {
     Ok(key.to_owned())
 }
 
-/// Keeps the key of `--from-key`. A key that it corrects is set aside.
+/// Stores the key of `--from-key`. A different key from an earlier run is moved aside.
 pub(in crate::cli::init) fn store_origin_key(options: &Options, directory: &mut Directory) -> Result<()> {
     let Some(file) = &options.from_key else { return Ok(()) };
     let (name, key) = (Use::Recovery.encryption_key(), read_key(file).context("cannot use --from-key")?);
@@ -29,7 +29,7 @@ pub(in crate::cli::init) fn store_origin_key(options: &Options, directory: &mut 
     Ok(())
 }
 
-/// Decides whether the cluster's repository is encrypted, and stores its key. `was_encrypted` is about the repository before this run.
+/// Decides whether the cluster's repository is encrypted, and stores its key. `was_encrypted` refers to the repository before this run.
 pub(in crate::cli::init) fn settle(options: &Options, cluster: &mut Cluster, was_encrypted: bool, directory: &mut Directory) -> Result<()> {
     let Some(repository) = cluster.backups.clone() else {
         ensure!(options.encrypt.is_none(), "--encrypt needs a repository\n\nhint: pass --backup-repo too");
@@ -47,7 +47,7 @@ pub(in crate::cli::init) fn settle(options: &Options, cluster: &mut Cluster, was
         );
         return Ok(());
     }
-    // A new repository must not silently end the encryption.
+    // `was_encrypted` keeps a change of repository from silently turning encryption off.
     if options.encrypt.is_none() && !was_encrypted && !continues_encrypted_origin {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! `--backup-repo` and `--from-backup`: the repositories of a cluster, and the files with which its nodes reach them.
+//! `--backup-repo` and `--from-backup`: the repositories of a cluster, and the files that its nodes need to access them.
 
 pub(super) mod encryption;
 pub(super) mod released;
@@ -14,7 +14,7 @@ use crate::cli::cluster::repository::{Access, Origin, Repository};
 use crate::cli::directory::Directory;
 use crate::config::time_target;
 
-/// Why a cluster uses a repository.
+/// The purpose for which a cluster uses a repository.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Use {
     Backup,
@@ -22,7 +22,7 @@ pub(super) enum Use {
 }
 
 impl Use {
-    /// The administrator's copy of the S3 keys, for later nodes.
+    /// Returns the file name of the administrator's copy of the S3 keys, which is kept for nodes that are added later.
     pub(super) fn keys_file(self) -> &'static str {
         match self {
             Self::Backup => "backup.keys",
@@ -37,7 +37,7 @@ impl Use {
         }
     }
 
-    /// The nodes' copy of the S3 keys.
+    /// Returns the file name of the nodes' copy of the S3 keys.
     pub(super) fn keys_on_node(self) -> &'static str {
         match self {
             Self::Backup => KEYS,
@@ -52,7 +52,7 @@ impl Use {
         }
     }
 
-    /// The name of the user's own options in `settings/`.
+    /// Returns the name of the file in `settings/` with the user's pgBackRest options.
     pub(super) fn configuration(self) -> &'static str {
         match self {
             Self::Backup => CONFIGURATION,
@@ -60,7 +60,7 @@ impl Use {
         }
     }
 
-    /// Reads the repository's location, and adds the files for its access to `files`. The `known` repository keeps its keys by default.
+    /// Parses the repository's location, and adds its keys and CA to `files`. The `known` repository keeps its keys by default.
     fn read(self, text: &str, known: Option<&Repository>, files: &mut Files) -> Result<Repository> {
         let (repository, Access { keys, ca }) = Repository::read(text)?;
         files.extend(ca.map(|ca| (self.ca_file().to_owned(), ca)));
@@ -72,7 +72,7 @@ impl Use {
     }
 }
 
-/// A node's files for the access to `repository`, from those that an earlier run has written.
+/// Returns the files that a node needs to access `repository`, built from the copies in `directory`.
 pub(super) fn node_files(usage: Use, repository: &Repository, is_encrypted: bool, directory: &Directory) -> Result<Files> {
     let mut files = Files::new();
     if repository.directory().is_none() {
@@ -84,12 +84,13 @@ pub(super) fn node_files(usage: Use, repository: &Repository, is_encrypted: bool
     Ok(files)
 }
 
-/// The repository of `--backup-repo`. Adds the files for its access to `files`.
+/// Returns the repository of `--backup-repo`, and adds its keys and CA to `files`.
 pub(super) fn destination(options: &Options, known: Option<&Repository>, files: &mut Files) -> Result<Option<Repository>> {
     options.backup_repo.as_deref().map(|text| Use::Backup.read(text, known, files)).transpose().context("cannot use --backup-repo")
 }
 
-/// The backup of `--from-backup`. Adds the files for its access to `files`. The nodes of a local cluster see what this machine sees.
+/// Returns the backup of `--from-backup`, and adds its keys and CA to `files`. With `is_local`, the nodes share this machine's file
+/// system, so a repository directory must exist here.
 pub(super) fn origin(options: &Options, known: Option<&Origin>, is_local: bool, files: &mut Files) -> Result<Option<Origin>> {
     let Some(text) = &options.from_backup else { return Ok(None) };
     let repository = Use::Recovery.read(text, known.map(|origin| &origin.repository), files).context("cannot use --from-backup")?;
@@ -122,7 +123,7 @@ pub(super) fn ensure_not_origin(name: &str, repository: &Repository, origin: Opt
     Ok(())
 }
 
-/// Refuses to archive a cluster into the stanza of another one, as far as this machine can see that.
+/// Refuses to archive a cluster into the stanza of another cluster. Only detects stanzas that this machine can list.
 pub(super) fn ensure_unused(name: &str, repository: &Repository, may_be_own: bool) -> Result<()> {
     let is_used = repository.visible_clusters().is_some_and(|names| names.iter().any(|other| other == name));
     ensure!(

@@ -1,4 +1,4 @@
-//! What a directory of format 2 had for backups. The migration compares the present files with that, to find the user's edits. Pure.
+//! The backup settings that a directory of format 2 had. The migration compares the existing files with them to find edits. No I/O.
 
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ pub(in crate::cli::init) fn use_scripts(settings: &mut Value, cluster: &Cluster,
     crate::cli::bundle::syntax::patch(settings, &scripts);
 }
 
-/// The text of `pgbackrest.conf`, without its comments. `keys` are the lines for S3.
+/// Returns the text of `pgbackrest.conf`, without its comments. `keys` are the lines with the S3 keys.
 pub(in crate::cli::init) fn configuration(cluster: &Cluster, repository: &Repository, node: &Member, data_dir: &str, keys: &str) -> String {
     let (location, name, port) = (location(repository), &cluster.name, node.port(cluster.ports.postgresql));
     format!(

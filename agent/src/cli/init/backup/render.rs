@@ -1,4 +1,4 @@
-//! The backup settings in a node's own file. Pure.
+//! Renders the backup settings in a node's configuration file. No I/O.
 
 use serde_json::json;
 
@@ -6,35 +6,35 @@ use super::{Origin, Repository, Use};
 use crate::cli::bundle::Layer;
 use crate::cli::cluster::Cluster;
 
-/// Each night at 02:00 UTC.
+/// The default backup schedule: daily at 02:00 UTC.
 pub(in crate::cli) const SCHEDULE: &str = "0 2 * * *";
 pub(in crate::cli) const RETENTION_DAYS: u32 = 7;
 
-/// The entries of `postgresql.parameters`. With a repository, the agent sets those for the archive.
+/// Returns the entries for `postgresql.parameters`. With a repository, the agent sets the archive parameters itself.
 pub(in crate::cli::init) fn parameters(cluster: &Cluster) -> Vec<String> {
-    let keeps_off_origin = cluster.backups.is_none() && cluster.origin.is_some();
-    Vec::from_iter(keeps_off_origin.then(|| "archive_mode: 'off'  # whatever the former cluster had".to_owned()))
+    let disables_archiving = cluster.backups.is_none() && cluster.origin.is_some();
+    Vec::from_iter(disables_archiving.then(|| "archive_mode: 'off'  # whatever the former cluster had".to_owned()))
 }
 
-/// The entries of the section `quorate`.
+/// Returns the backup entries of the `quorate` section.
 pub(in crate::cli::init) fn backup(cluster: &Cluster) -> Vec<String> {
     let Some(repository) = &cluster.backups else { return Vec::new() };
     let file = format!("config_file: {}  # the agent writes it", Use::Backup.configuration());
     section("backup", settings(Use::Backup, repository).into_iter().chain([file]))
 }
 
-/// The entry of `quorate.secret_files` for the cluster's encryption key.
+/// Returns the entry of `quorate.secret_files` for the cluster's encryption key.
 pub(in crate::cli::init) fn secret(cluster: &Cluster) -> Option<(String, String)> {
     cluster.encrypts_backups().then(|| ("quorate.backup.encryption_key".to_owned(), Use::Backup.encryption_key().to_owned()))
 }
 
-/// The entries of the section `quorate` that the recovery of `origin` needs beside `recovery`.
+/// Returns the entries of the `quorate` section that the recovery of `origin` needs in addition to `recovery`.
 pub(in crate::cli::init) fn recovery_secret(origin: &Origin) -> Vec<String> {
     let entry = format!("secret_files: {{quorate.recovery.source.encryption_key: {}}}", Use::Recovery.encryption_key());
     Vec::from_iter(origin.is_encrypted.then_some(entry))
 }
 
-/// The entries of `quorate.recovery` that locate the backup.
+/// Returns the entries of `quorate.recovery` that locate the backup.
 pub(in crate::cli::init) fn recovery(origin: &Origin) -> Vec<String> {
     let stanza = format!("stanza: {}", json!(origin.cluster));
     let mut entries = section("source", settings(Use::Recovery, &origin.repository).into_iter().chain([stanza]));

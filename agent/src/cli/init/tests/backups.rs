@@ -3,7 +3,7 @@ use super::*;
 const KEYS: &str = "[default]\naws_access_key_id = id\naws_secret_access_key = top/secret=\n";
 
 #[tokio::test]
-async fn unusable_repositories_are_refused_without_a_change() {
+async fn unusable_repositories_are_refused_without_changes() {
     let root = tempfile::tempdir().unwrap();
     for (name, content) in [("keys", KEYS.to_owned()), ("half", "aws_access_key_id = id".to_owned()), ("twice", KEYS.repeat(2))] {
         fs::write(root.path().join(name), content).unwrap();
@@ -35,7 +35,7 @@ async fn unusable_repositories_are_refused_without_a_change() {
 }
 
 #[tokio::test]
-async fn keys_reach_only_the_files_of_pgbackrest() {
+async fn s3_keys_are_written_only_to_key_files() {
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("out");
     let keys = root.path().join("keys");
@@ -49,7 +49,7 @@ async fn keys_reach_only_the_files_of_pgbackrest() {
 }
 
 #[tokio::test]
-async fn later_run_adds_the_settings_of_a_new_cluster() {
+async fn backups_added_later_match_those_of_new_cluster() {
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("it's 100%");
     let settings = || {
@@ -67,7 +67,7 @@ async fn later_run_adds_the_settings_of_a_new_cluster() {
 }
 
 #[tokio::test]
-async fn one_node_recovers_and_none_runs_initdb_or_archives() {
+async fn recovery_uses_one_node_and_disables_initdb_and_archiving() {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), &format!("{THREE} --from-backup /mnt/backups")).await.unwrap();
     init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
@@ -86,8 +86,9 @@ async fn one_node_recovers_and_none_runs_initdb_or_archives() {
     }
 }
 
+/// An instance role needs no keys. A later run without `credentials` keeps the stored keys.
 #[tokio::test]
-async fn instance_role_needs_no_keys_and_a_repeated_run_keeps_stored_ones() {
+async fn s3_keys_are_optional_and_kept_across_runs() {
     let (out, keys) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     let repository = "--backup-repo s3://my.bucket/p?endpoint=127.0.0.1:9";
     let printed = init(out.path(), &format!("{THREE} {repository}&credentials=role")).await.unwrap();
@@ -101,7 +102,7 @@ async fn instance_role_needs_no_keys_and_a_repeated_run_keeps_stored_ones() {
 }
 
 #[tokio::test]
-async fn encryption_key_is_never_replaced_and_follows_to_a_new_repository() {
+async fn encryption_key_is_kept_across_repository_changes() {
     let (out, other) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     fs::write(&other, "another key\n").unwrap();
     init(out.path(), &format!("{THREE} --backup-repo /mnt/plain")).await.unwrap();
@@ -111,7 +112,7 @@ async fn encryption_key_is_never_replaced_and_follows_to_a_new_repository() {
     assert!(init(out.path(), "main --backup-repo /mnt/a --encrypt").await.unwrap().contains("a recovery needs it"));
     let key = fs::read_to_string(out.path().join("backup.key")).unwrap();
     let is_encrypted = || generated(out.path(), "n2").contains(&format!("repo1-cipher-pass={}\n", key.trim()));
-    // The change is withdrawn, and then made again.
+    // The change is reverted, and then made again.
     init(out.path(), "main --backup-repo /mnt/plain").await.unwrap();
     assert!(!is_encrypted());
     for change in ["--backup-repo /mnt/a", "--encrypt", "--rotate-passwords --renew", "--backup-repo /mnt/b"] {

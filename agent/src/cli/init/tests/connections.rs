@@ -1,9 +1,9 @@
-//! The settings for applications, and the generated PgBouncer.
+//! Tests the connection settings for applications, and the generated PgBouncer files.
 
 use super::later::{RECORD_OF_FORMAT_1, cluster_with_a_router, deploy, downgrade};
 use super::*;
 
-/// The variables of a generated file, as a shell reads them.
+/// Returns the variables of a generated file, as a shell reads them.
 fn variables(file: &Path) -> BTreeMap<String, String> {
     let mut shell = std::process::Command::new("/bin/sh");
     let output = shell.env_clear().args(["-euac", ". \"$0\"; /usr/bin/env"]).arg(file).output().unwrap();
@@ -13,7 +13,7 @@ fn variables(file: &Path) -> BTreeMap<String, String> {
 }
 
 #[tokio::test]
-async fn each_driver_gets_its_own_form() {
+async fn each_driver_gets_matching_connection_string() {
     let out = tempfile::tempdir().unwrap();
     let printed = init(out.path(), &format!("{THREE} --database shop")).await.unwrap();
     let direct = variables(&out.path().join("shop.env"));
@@ -37,7 +37,7 @@ async fn each_driver_gets_its_own_form() {
 }
 
 #[tokio::test]
-async fn timeouts_follow_the_ttl() {
+async fn client_timeouts_are_derived_from_ttl() {
     for (options, [idle, count, milliseconds]) in [
         ("--ttl 5", [1, 2, 3000]),
         ("--ttl 31", [7, 8, 15_000]),
@@ -54,7 +54,7 @@ async fn timeouts_follow_the_ttl() {
 }
 
 #[tokio::test]
-async fn only_an_unedited_file_is_replaced() {
+async fn only_unedited_env_files_are_replaced() {
     let out = tempfile::tempdir().unwrap();
     let read = |name: &str| fs::read_to_string(out.path().join(name)).unwrap();
     init(out.path(), THREE).await.unwrap();
@@ -74,7 +74,7 @@ async fn only_an_unedited_file_is_replaced() {
 }
 
 #[tokio::test]
-async fn further_network_reaches_the_router() {
+async fn added_client_network_gets_router_rule() {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), &format!("{THREE} --router r=192.0.2.9 --client-network 10.1.0.0/16")).await.unwrap();
     deploy(out.path());
@@ -87,9 +87,10 @@ async fn further_network_reaches_the_router() {
     assert_eq!(cluster.pending.networks, ["10.2.0.0/16".to_owned()].into());
 }
 
+/// A `max_client_conn` that the user has set is kept.
 #[tokio::test]
-async fn pooler_in_the_released_format_gains_the_client_settings_and_keeps_the_users() {
-    for (own, expected) in [("", "max_client_conn = 1010\n"), ("max_client_conn = 5000\n", "max_client_conn=5000\n")] {
+async fn pooler_in_the_released_format_gains_client_settings() {
+    for (custom, expected) in [("", "max_client_conn = 1010\n"), ("max_client_conn = 5000\n", "max_client_conn=5000\n")] {
         let out = cluster_with_a_router().await;
         downgrade(out.path(), RECORD_OF_FORMAT_1);
         let router = json!({"kind": "router", "name": "r", "host": "192.0.2.9", "offset": 0});
@@ -97,7 +98,7 @@ async fn pooler_in_the_released_format_gains_the_client_settings_and_keeps_the_u
         record["members"].as_array_mut().unwrap().push(router);
         write(out.path().join(RECORD), &record.to_string());
         let file = out.path().join("r/pgbouncer.ini");
-        edit(file.clone(), |text| text.replace(render::CLIENT_SETTINGS, own));
+        edit(file.clone(), |text| text.replace(render::CLIENT_SETTINGS, custom));
 
         init(out.path(), "main").await.unwrap();
         let text = fs::read_to_string(file).unwrap();
@@ -106,18 +107,18 @@ async fn pooler_in_the_released_format_gains_the_client_settings_and_keeps_the_u
 }
 
 #[tokio::test]
-async fn own_rules_of_a_router_must_follow_the_networks() {
+async fn custom_router_rules_must_match_network_changes() {
     let out = cluster_with_a_router().await;
-    let (own, installed) = (out.path().join("settings/pgbouncer_hba.conf"), out.path().join("r/pgbouncer_hba.conf"));
-    write(own.clone(), "host all all 10.2.0.7/32 reject\n");
+    let (custom, installed) = (out.path().join("settings/pgbouncer_hba.conf"), out.path().join("r/pgbouncer_hba.conf"));
+    write(custom.clone(), "host all all 10.2.0.7/32 reject\n");
     init(out.path(), "main").await.unwrap();
     let rule = "hostssl all all 10.2.0.0/16 scram-sha-256";
     let refusal = init(out.path(), "main --client-network 10.2.0.0/16").await.unwrap_err().to_string();
     assert!(refusal.ends_with(&format!("add `{rule}`")), "{refusal}");
 
-    edit(own.clone(), |text| text + &rule.replace(' ', "\t"));
+    edit(custom.clone(), |text| text + &rule.replace(' ', "\t"));
     init(out.path(), "main --client-network 10.2.0.0/16").await.unwrap();
-    assert_eq!(fs::read_to_string(installed).unwrap(), fs::read_to_string(own).unwrap());
+    assert_eq!(fs::read_to_string(installed).unwrap(), fs::read_to_string(custom).unwrap());
 
     edit(out.path().join(RECORD), |text| text.replacen("\"10.2.0.0/16\"", "", 1));
     let refusal = init(out.path(), "main").await.unwrap_err().to_string();

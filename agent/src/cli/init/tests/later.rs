@@ -1,4 +1,4 @@
-//! Runs on a directory that exists.
+//! Tests runs of `quorate init` on an existing directory.
 
 use super::*;
 use crate::cli::cluster::pending::{Pending, Renewal};
@@ -26,7 +26,7 @@ pub(super) fn deploy(out: &Path) {
     directory.commit().unwrap();
 }
 
-/// Makes the directory look as if a release had written it with this `record`.
+/// Makes the directory look as if an earlier release had written it with this `record`.
 pub(super) fn downgrade(out: &Path, record: &str) {
     for path in contents(out).into_keys().filter(|path| path.extension().is_some_and(|extension| extension == "json" || extension == "yml"))
     {
@@ -55,7 +55,7 @@ async fn repeated_command_changes_nothing() {
     let out = tempfile::tempdir().unwrap();
     let creation =
         format!("{THREE} --client-network 10.0.0.0/8 --database app --ttl 20 --pg-port 5433 --store etcd3://h?username=u&password=x");
-    // Whether the command means a further change once the first is deployed.
+    // `is_repeatable` is whether the same command makes another change once the first one is deployed.
     for (line, is_repeatable) in [
         (creation.as_str(), false),
         ("main --node n4=192.0.2.4 --router r=192.0.2.9", false),
@@ -76,7 +76,7 @@ async fn repeated_command_changes_nothing() {
 }
 
 #[tokio::test]
-async fn change_without_the_directory_does_not_lead_to_a_second_cluster() {
+async fn change_without_directory_does_not_suggest_new_cluster() {
     for option in ["--backup-repo /mnt/b", "--database app", "--cert-name db", "--router r=192.0.2.1", "--rotate-passwords"] {
         let out = tempfile::tempdir().unwrap();
         let error = init(out.path(), &format!("main {option}")).await.unwrap_err().to_string();
@@ -85,7 +85,7 @@ async fn change_without_the_directory_does_not_lead_to_a_second_cluster() {
 }
 
 #[test]
-fn old_undeployed_renewal_does_not_hold_back_a_new_one() {
+fn old_undeployed_renewal_does_not_block_new_one() {
     let renewal = |day: i64, days| Renewal { at: day * 86_400, days };
     for (later, expected) in [(renewal(1, 730), true), (renewal(1, 30), false), (renewal(700, 730), false)] {
         assert_eq!(renewal(0, 730).is_repeated_by(later), expected, "{later:?}");
@@ -93,7 +93,7 @@ fn old_undeployed_renewal_does_not_hold_back_a_new_one() {
 }
 
 #[tokio::test]
-async fn new_members_do_not_list_each_other() {
+async fn new_members_do_not_list_each_other_as_partners() {
     let out = cluster_with_a_router().await;
     init(out.path(), "main --node n1=192.0.2.1 --node n4=192.0.2.4 --node n5=192.0.2.5").await.unwrap();
     let added = load(out.path().join("n5/patroni.yml"));
@@ -101,7 +101,7 @@ async fn new_members_do_not_list_each_other() {
 }
 
 #[tokio::test]
-async fn no_file_names_a_replaced_host() {
+async fn replaced_hosts_disappear_from_generated_files() {
     let out = cluster_with_a_router().await;
     for change in ["--remove n1 --node n4=192.0.2.4", "--replace n2=192.0.2.5", "--remove n3", "--witness w=192.0.2.6"] {
         init(out.path(), &format!("main {change}")).await.unwrap();
@@ -119,7 +119,7 @@ async fn no_file_names_a_replaced_host() {
 }
 
 #[tokio::test]
-async fn own_settings_reach_new_and_replaced_nodes() {
+async fn custom_settings_apply_to_new_and_replaced_nodes() {
     let out = cluster_with_a_router().await;
     let file = |name: &str| out.path().join(name);
     write(file("settings/patroni.yml"), "tags: {all: 1, own: 0}");
@@ -137,7 +137,7 @@ async fn own_settings_reach_new_and_replaced_nodes() {
 }
 
 #[tokio::test]
-async fn own_settings_without_effect_are_reported() {
+async fn ineffective_custom_settings_are_reported() {
     for (file, text, expected) in [
         ("patroni.yaml", "", Err("no member reads")),
         ("n1/patroni.local.yml", "", Err("no member reads")),
@@ -161,7 +161,7 @@ async fn own_settings_without_effect_are_reported() {
 }
 
 #[tokio::test]
-async fn edits_in_the_directory_survive_a_change_of_members() {
+async fn edits_survive_membership_change() {
     let out = cluster_with_a_router().await;
     let file = |name: &str| out.path().join(name);
     edit(file("n2/patroni.yml"), |text| text + "tags: {nosync: true}\n");
@@ -188,8 +188,8 @@ async fn directory_in_the_released_format_is_migrated() {
     let out = cluster_with_a_router().await;
     downgrade(out.path(), RECORD_OF_FORMAT_1);
     // That release did not add later members to this file.
-    let own_login = "postgresql: {authentication: {superuser: {username: me}}}\n";
-    fs::write(out.path().join(CONTROL_TOOL), CONTROL_TOOL_OF_FORMAT_1.replace(", '192.0.2.3:2222'", "") + own_login).unwrap();
+    let custom_login = "postgresql: {authentication: {superuser: {username: me}}}\n";
+    fs::write(out.path().join(CONTROL_TOOL), CONTROL_TOOL_OF_FORMAT_1.replace(", '192.0.2.3:2222'", "") + custom_login).unwrap();
 
     init(out.path(), "main --renew").await.unwrap();
     let cluster = Cluster::parse(&fs::read_to_string(out.path().join(RECORD)).unwrap()).unwrap();
@@ -201,7 +201,7 @@ async fn directory_in_the_released_format_is_migrated() {
 }
 
 #[test]
-fn records_of_format_2_in_the_released_format_are_read_whole() {
+fn format_2_records_in_the_released_format_round_trip() {
     for record in [RECORD_OF_FORMAT_2, RECOVERED_RECORD_OF_FORMAT_2] {
         let written = serde_json::to_string(&Cluster::parse(record).unwrap()).unwrap();
         assert_eq!(written.parse::<Value>().unwrap(), record.parse::<Value>().unwrap());
@@ -209,7 +209,7 @@ fn records_of_format_2_in_the_released_format_are_read_whole() {
 }
 
 #[tokio::test]
-async fn directory_with_backups_in_the_released_format_grows() {
+async fn backup_cluster_in_the_released_format_accepts_new_node() {
     let out = tempfile::tempdir().unwrap();
     let members = "--node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3 --router r=192.0.2.9";
     init(out.path(), &format!("main {members} --database app --backup-repo /mnt/other")).await.unwrap();
@@ -223,17 +223,17 @@ async fn directory_with_backups_in_the_released_format_grows() {
     let mut expected = load(out.path().join("n1/patroni.yml"));
 
     let printed = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
-    assert!(!out.path().join("settings").exists(), "an unedited file counts as edited: {printed}");
+    assert!(!out.path().join("settings").exists(), "an unedited file was treated as edited: {printed}");
     expected["raft"]["partner_addrs"].as_array_mut().unwrap().push(json!("192.0.2.4:2222"));
     let node = load(out.path().join("n1/patroni.yml"));
     assert_eq!(node["raft"]["partner_addrs"], expected["raft"]["partner_addrs"]);
-    assert!(!node.to_string().contains(".sh "), "a script is left: {node}");
+    assert!(!node.to_string().contains(".sh "), "the configuration still refers to a script: {node}");
     let login = |node: &Value| ["username", "password"].map(|key| node["postgresql"]["authentication"]["superuser"][key].clone());
     assert_eq!(login(&load(out.path().join("n4/patroni.yml"))), login(&node));
     assert!(!out.path().join("n1/pgbackrest.conf").exists());
     let options = generated(out.path(), "n4");
-    let is_of_node = |line: &&str| ["pg1-", "-path=/var", "retention", "#"].iter().any(|part| line.contains(part));
-    assert!(PGBACKREST_OF_FORMAT_2.lines().filter(|line| !is_of_node(line)).all(|line| options.contains(line)), "{options}");
+    let is_node_specific = |line: &&str| ["pg1-", "-path=/var", "retention", "#"].iter().any(|part| line.contains(part));
+    assert!(PGBACKREST_OF_FORMAT_2.lines().filter(|line| !is_node_specific(line)).all(|line| options.contains(line)), "{options}");
 }
 
 #[tokio::test]

@@ -34,7 +34,7 @@ pub(in crate::cli) fn edit(path: PathBuf, change: impl FnOnce(String) -> String)
     fs::write(&path, change(fs::read_to_string(&path).unwrap())).unwrap();
 }
 
-/// Writes a file, and the directories above it.
+/// Writes a file, and creates its parent directories.
 pub(in crate::cli) fn write(path: PathBuf, content: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
@@ -46,23 +46,23 @@ fn load(file: PathBuf) -> Value {
     local.tree().clone().into()
 }
 
-/// The options that the agent of `node` would write for pgBackRest.
+/// Returns the pgBackRest options that the agent of `node` would write.
 fn generated(out: &Path, node: &str) -> String {
     let local = LocalConfig::load(Some(&out.join(node).join("patroni.yml")), Environment::empty()).unwrap();
     local.operations().unwrap().repository.unwrap().default_configuration(Path::new("/data"), 5432)
 }
 
 #[tokio::test]
-async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
+async fn member_directories_are_movable_and_hold_only_needed_secrets() {
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("out");
-    let steps = init(&out, &format!("{THREE} --node on=192.0.2.5 --witness w=192.0.2.1 --router r=192.0.2.1")).await.unwrap();
+    let printed = init(&out, &format!("{THREE} --node on=192.0.2.5 --witness w=192.0.2.1 --router r=192.0.2.1")).await.unwrap();
     let files = contents(&out);
     assert!(files.keys().all(|path| path.metadata().unwrap().permissions().mode() & 0o777 == 0o600));
-    // The original, and the copies in four nodes, the router and the witness.
+    // `holders` counts the original and its copies in up to four nodes, the router and the witness.
     for (name, holders) in [("ca.key", 1), ("n1/node.key", 1), ("rewind.password", 5), ("rest.password", 6), ("raft.password", 7)] {
         let secret = files[&out.join(name)].trim();
-        assert_eq!(files.values().chain([&steps]).filter(|text| text.contains(secret)).count(), holders, "{name}");
+        assert_eq!(files.values().chain([&printed]).filter(|text| text.contains(secret)).count(), holders, "{name}");
     }
     for file in ["n3/patroni.yml", "w/witness.yml", "r/router.yml", "quoratectl.yml"] {
         let partners = json!(["192.0.2.1:2222", "db2.example:2222", "[2001:db8::3]:2222", "192.0.2.5:2222", "192.0.2.1:2223"]);
@@ -77,7 +77,7 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
 }
 
 #[tokio::test]
-async fn nodes_and_witnesses_get_a_member_file_and_keep_their_directories() {
+async fn voters_get_member_file_and_keep_data_directory() {
     let out = tempfile::tempdir().unwrap();
     let members = "main --node a=192.0.2.1 --node b=192.0.2.2 --witness w=192.0.2.3 --router r=192.0.2.3";
     init(out.path(), &format!("{members} --data-dir /srv/100%")).await.unwrap();
@@ -108,14 +108,14 @@ async fn agents_do_not_log_in_as_postgres() {
     assert_eq!(node["bootstrap"]["dcs"]["postgresql"]["pg_hba"][1], rule);
 }
 
-/// The addresses at which a node listens for Raft, the REST API and PostgreSQL.
+/// Returns the addresses on which a node listens for Raft, the REST API and PostgreSQL.
 fn listeners(out: &Path, node: &str) -> Value {
     let node = load(out.join(node).join("patroni.yml"));
     json!([node["raft"].get("bind_addr").unwrap_or(&node["raft"]["self_addr"]), node["restapi"]["listen"], node["postgresql"]["listen"]])
 }
 
 #[tokio::test]
-async fn member_with_a_name_listens_on_both_address_families() {
+async fn member_with_dns_name_listens_on_ipv4_and_ipv6() {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), &format!("{THREE} --router r=pool.example")).await.unwrap();
     assert_eq!(listeners(out.path(), "n1"), json!(["192.0.2.1:2222", "192.0.2.1:8008", "192.0.2.1:5432"]));
@@ -125,19 +125,19 @@ async fn member_with_a_name_listens_on_both_address_families() {
 }
 
 #[tokio::test]
-async fn member_of_an_earlier_version_listens_on_ipv6_once_it_moves() {
+async fn legacy_member_listens_on_ipv6_after_moving() {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), THREE).await.unwrap();
     edit(out.path().join(RECORD), |text| text.replace("\"is_dual_stack\": true", "\"is_dual_stack\": false"));
     edit(out.path().join("n2/patroni.yml"), |text| text.replace("[::]:", "0.0.0.0:").replace("'*:", "'0.0.0.0:"));
     init(out.path(), "main --renew --node n2=db2.example").await.unwrap();
     assert_eq!(listeners(out.path(), "n2"), json!(["0.0.0.0:2222", "0.0.0.0:8008", "0.0.0.0:5432"]));
-    let steps = init(out.path(), "main --renew --node n2=v6.example").await.unwrap();
-    assert_eq!(listeners(out.path(), "n2"), json!(["[::]:2222", "*:8008", "*:5432"]), "{steps}");
+    let printed = init(out.path(), "main --renew --node n2=v6.example").await.unwrap();
+    assert_eq!(listeners(out.path(), "n2"), json!(["[::]:2222", "*:8008", "*:5432"]), "{printed}");
 }
 
 #[tokio::test]
-async fn only_a_large_cluster_gets_more_senders_and_slots() {
+async fn only_large_clusters_get_more_wal_senders_and_slots() {
     for (count, limit) in [(5, json!(null)), (12, json!(24))] {
         let root = tempfile::tempdir().unwrap();
         let out = root.path().join("out");
@@ -149,7 +149,7 @@ async fn only_a_large_cluster_gets_more_senders_and_slots() {
 }
 
 #[tokio::test]
-async fn a_refusal_changes_nothing() {
+async fn refused_command_changes_no_files() {
     for (exists, line, expected) in [
         (false, "main", "needs a node"),
         (false, "main --renew", "does not exist"),
@@ -206,7 +206,7 @@ async fn a_refusal_changes_nothing() {
 }
 
 #[tokio::test]
-async fn timings_follow_the_store_and_ttl() {
+async fn timings_depend_on_store_and_ttl() {
     for (options, expected) in [
         ("", json!([10, 2, 4, true])),
         (" --store etcd3://h", json!([10, 2, 4, true])),
@@ -231,7 +231,7 @@ async fn timings_follow_the_store_and_ttl() {
 }
 
 #[tokio::test]
-async fn commits_wait_for_as_many_standbys_as_raft_can_lose_hosts() {
+async fn synchronous_node_count_matches_raft_fault_tolerance() {
     let members = |kind: &str, hosts: &[u8]| String::from_iter(hosts.iter().map(|host| format!(" --{kind} {kind}{host}=192.0.2.{host}")));
     for (nodes, witnesses, options, expected) in [
         (&[1][..], &[][..], "", json!(["quorum", 1])),
@@ -254,15 +254,15 @@ async fn commits_wait_for_as_many_standbys_as_raft_can_lose_hosts() {
 }
 
 #[tokio::test]
-async fn application_gets_a_complete_connection_string_and_a_private_password() {
+async fn application_gets_connection_string_and_private_password() {
     let out = tempfile::tempdir().unwrap();
-    let steps = init(out.path(), "main --node a=192.0.2.1 --router r=192.0.2.2 --database shop --cert-name db.example").await.unwrap();
+    let printed = init(out.path(), "main --node a=192.0.2.1 --router r=192.0.2.2 --database shop --cert-name db.example").await.unwrap();
     let expected = "host=192.0.2.2 port=6432 connect_timeout=35 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 \
                     tcp_user_timeout=5000 sslmode=verify-full sslrootcert=ca.crt dbname=shop user=shop passfile=shop.pgpass";
-    assert!(steps.contains(expected) && steps.contains("https://192.0.2.1:8008/ui"), "{steps}");
+    assert!(printed.contains(expected) && printed.contains("https://192.0.2.1:8008/ui"), "{printed}");
     let files = contents(out.path());
     let password = files[&out.path().join("shop.pgpass")].strip_prefix("*:*:*:shop:").unwrap().trim();
-    assert_eq!(files.values().chain([&steps]).filter(|text| text.contains(password)).count(), 1);
+    assert_eq!(files.values().chain([&printed]).filter(|text| text.contains(password)).count(), 1);
     let verifier = files[&out.path().join("r/userlist.txt")].split('"').nth(3).unwrap();
     let node = load(out.path().join("a/patroni.yml"));
     assert!(node["bootstrap"]["post_bootstrap"].as_str().unwrap().contains(verifier), "{node}");
@@ -270,7 +270,7 @@ async fn application_gets_a_complete_connection_string_and_a_private_password() 
 }
 
 #[tokio::test]
-async fn the_credentials_of_an_external_store_go_into_files() {
+async fn external_store_credentials_are_stored_in_files() {
     let out = tempfile::tempdir().unwrap();
     let ca = out.path().join("theirs.pem");
     fs::write(&ca, Authority::create("etcd").unwrap().certificate).unwrap();
@@ -283,7 +283,7 @@ async fn the_credentials_of_an_external_store_go_into_files() {
 }
 
 #[test]
-fn adoption_refuses_only_what_it_would_break() {
+fn adoption_refuses_only_incompatible_servers() {
     for (file, content, expected) in [
         ("hba_file", "# include x\nhost all a@b all \\\n md5 # @c\n", None),
         ("postgresql.auto.conf", "ssl_ciphers = 'HIGH'", None),
@@ -308,8 +308,9 @@ fn adoption_refuses_only_what_it_would_break() {
     }
 }
 
+/// Rules that contain a password go into each node's file instead of the dynamic configuration.
 #[test]
-fn adopted_access_rules_are_dynamic_unless_they_hold_a_password() {
+fn adopted_access_rules_are_dynamic_unless_secret() {
     for (rule, is_dynamic) in [("host all all all password", true), ("host all all all ldap ldapbindpasswd=x", false)] {
         let data = tempfile::tempdir().unwrap();
         let path = |name: &str| data.path().join(name).display().to_string();
