@@ -21,12 +21,12 @@ pub(crate) use self::evidence::{Evidence, PERIOD};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Probe {
-    /// It succeeded, or does not apply.
+    /// The probe succeeded, or does not apply.
     #[default]
     Passed,
-    /// It ended with this error. An error is an answer, so it never counts as a hang.
+    /// The probe ended with this error. An error is a response, so it never counts as a hang.
     Error(String),
-    /// It has no answer yet, or timed out.
+    /// The probe has received no response yet, or has timed out.
     Silent,
 }
 
@@ -34,50 +34,50 @@ pub enum Probe {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
-    /// It does not accept sessions yet.
+    /// The server does not accept sessions yet.
     Starting,
-    /// It accepts sessions.
+    /// The server accepts sessions.
     #[default]
     Ready,
-    /// It has begun to shut down.
+    /// The server has begun to shut down.
     Stopping,
 }
 
-/// One round of probes of a running server. Counters mean nothing by themselves: a change between two rounds is progress.
+/// One round of probes of a running server. A counter's value has no meaning, but a change between two rounds indicates progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Probes {
     /// The postmaster's process ID.
     pub postmaster: i32,
-    /// What the postmaster is doing.
+    /// The status that the postmaster reports.
     pub stage: Stage,
     /// A query on the agent's existing connection.
     pub query: Probe,
     /// A new connection, without a login.
     pub connection: Probe,
-    /// The internal error with which the server has failed the last login. Refusals by authentication, TLS or a limit are none.
+    /// The internal error with which the last login failed. A rejection by authentication, TLS or a connection limit does not count.
     pub login_error: Option<String>,
     /// A small write and fsync on the data and WAL volumes.
     pub storage: Probe,
     /// Whether that write failed for lack of space.
     pub disk_full: bool,
-    /// The flushed position of a primary or the replayed position of a standby, if the query was answered.
+    /// The flushed position of a primary or the replayed position of a standby, if the query returned a result.
     pub position: Option<Lsn>,
     /// Whether sessions wait for WAL to be written or, on a standby, received WAL waits to be replayed.
     pub backlog: bool,
-    /// The checkpointer's process ID, if the query was answered. It changes when a backend crashes.
+    /// The checkpointer's process ID, if the query returned a result. It changes when a backend crashes.
     pub checkpointer: Option<i32>,
-    /// Changes when the postmaster starts or reaps a process.
+    /// A counter that changes when the postmaster starts or reaps a process.
     pub children: u64,
-    /// Changes while recovery, a checkpoint or a shutdown uses CPU time or does I/O.
+    /// A counter that changes while recovery, a checkpoint or a shutdown uses CPU time or does I/O.
     pub work: u64,
-    /// Changes when the probed block device completes a write.
+    /// A counter that changes when the probed block device completes a write.
     pub device: u64,
-    /// Whether a server process is running or waiting for the CPU or the disk. Needed only while the query is silent.
+    /// Whether a server process is running or waiting for the CPU or the disk. Needed only while the query gets no response.
     pub busy: bool,
-    /// Changes when the server writes WAL. Needed only while the query is silent.
+    /// A counter that changes when the server writes WAL. Needed only while the query gets no response.
     pub wal_writes: Option<u64>,
-    /// No server process is stopped or waits for an internal lock, so the cause of any silence lies outside the server.
+    /// Whether no server process is stopped or waits for an internal lock. The cause of a missing response then lies outside the server.
     pub unblocked: bool,
     /// The command, session or standby that a shutdown or a promotion waits for.
     pub awaited: Option<String>,
@@ -89,14 +89,14 @@ pub enum Level {
     /// Every probe passes.
     #[default]
     Healthy,
-    /// Something is slow or wrong, but is no reason for a failover.
+    /// The server is slow or has an error that does not justify a failover.
     Degraded,
-    /// The server cannot serve.
+    /// The server cannot serve clients.
     Failed,
 }
 
 impl Level {
-    /// `healthy`, `degraded` or `failed`.
+    /// Returns `healthy`, `degraded` or `failed`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -113,34 +113,34 @@ pub struct Health {
     pub(crate) evidence: Vec<String>,
     /// The postmaster that was probed and its stage, or `None` if none is running.
     pub(crate) server: Option<(i32, Stage)>,
-    /// The primary has reached `quorate.max_crashes`. Unlike other evidence, this outlives a postmaster.
+    /// Whether the primary has reached `quorate.max_crashes`. Unlike other evidence, this outlives a postmaster.
     pub(crate) crash_loop: bool,
-    /// Its processes hang although the storage works, so an immediate shutdown helps.
+    /// Whether the server's processes hang although the storage works. An immediate shutdown helps in that case.
     pub(crate) hung: bool,
-    /// Writes to the data or WAL volume are slow or do not complete.
+    /// Whether writes to the data or WAL volume are slow or do not complete.
     pub(crate) storage_stalled: bool,
     /// See [`Probes::unblocked`].
     pub(crate) unblocked: bool,
-    /// A standby does not replay the WAL that it has received.
+    /// Whether a standby has stopped replaying the WAL that it has received.
     pub(crate) replay_stalled: bool,
     /// How long recovery and the checkpointer have done no work.
     pub(crate) idle: Duration,
-    /// How long the quietest probe has been without an answer or other progress.
+    /// How long the query or the connection probe, whichever is longer, has had neither a response nor another sign of progress.
     pub(crate) stuck: Duration,
     pub(crate) unresponsive: bool,
     /// How long the agent's query has returned errors since it last succeeded.
     pub(crate) rejected: Duration,
-    /// New sessions have failed with an internal error for `quorate.hang_timeout`. The open ones may still work.
+    /// Whether new sessions have failed with an internal error for `quorate.hang_timeout`. Existing sessions may still work.
     pub(crate) fails_logins: bool,
 }
 
 impl Health {
-    /// The verdict.
+    /// Returns the verdict.
     pub const fn level(&self) -> Level {
         self.level
     }
 
-    /// The findings behind the verdict, worst first. Empty on a healthy node.
+    /// Returns the findings behind the verdict, worst first. The list is empty on a healthy node.
     pub fn evidence(&self) -> &[String] {
         &self.evidence
     }
@@ -150,7 +150,7 @@ impl Health {
         self.storage_stalled
     }
 
-    /// Whether the server hangs. If it answers neither queries nor new connections, that is known before the verdict is `failed`.
+    /// Whether the server hangs. If it responds to neither queries nor new connections, this is true before the verdict is `failed`.
     pub const fn is_unresponsive(&self) -> bool {
         self.unresponsive || self.hung
     }

@@ -1,4 +1,4 @@
-//! Derives a health verdict from rounds of probes. Pure: time is an argument.
+//! Derives a health verdict from rounds of probes. The code does no I/O, and takes the time as an argument.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ pub(crate) const PERIOD: Duration = Duration::from_secs(2);
 /// How long a crash counts towards `quorate.max_crashes`.
 const CRASH_WINDOW: Duration = Duration::from_secs(600);
 
-/// What one round shows about the storage.
+/// The state of the storage in one round of probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Storage {
-    /// Its probe completed.
+    /// The storage probe completed.
     Responsive,
-    /// Its probe did not complete, but other writes did.
+    /// The storage probe did not complete, but other writes did.
     Slow,
     /// No write completed.
     Stalled,
@@ -27,7 +27,7 @@ enum Storage {
 /// How long a probe has failed to complete.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stall {
-    /// `None` if the last round completed.
+    /// The time since the probe first failed to complete, or `None` if it completed in the last round.
     waiting: Option<Duration>,
     /// The part of that time since the last sign of progress.
     stuck: Duration,
@@ -44,8 +44,8 @@ impl Stall {
         }
     }
 
-    /// As [`Self::after`], for a probe that slow storage delays. While the storage is slow, its own probe decides.
-    fn after_on(self, storage: Storage, waits: bool, progress: bool, elapsed: Duration) -> Self {
+    /// Like [`Self::after`], for a probe that slow storage delays. While the storage is slow, only the storage probe can report a hang.
+    fn after_with_storage(self, storage: Storage, waits: bool, progress: bool, elapsed: Duration) -> Self {
         let next = self.after(waits, progress || storage == Storage::Slow, elapsed);
         match storage {
             // This round neither adds to the evidence nor refutes it: otherwise repeated brief stalls would hide a hang.
@@ -59,7 +59,7 @@ impl Stall {
     }
 }
 
-/// What is known about one postmaster.
+/// The evidence about one postmaster.
 #[derive(Clone, Debug, Default)]
 struct Server {
     last: Probes,
@@ -69,20 +69,20 @@ struct Server {
     checkpointer: Option<i32>,
     /// Whether the agent was logged in when its query last ended. A login that hangs may be the agent's own problem.
     had_session: bool,
-    /// See [`Health::rejected`]. `None` if the last query that ended has succeeded.
+    /// See [`Health::rejected`]. `None` if the last completed query succeeded.
     rejected: Option<Duration>,
     query: Stall,
     connection: Stall,
     login: Stall,
     storage: Stall,
     wal: Stall,
-    /// Recovery, checkpoints and shutdown.
+    /// The stall of recovery, checkpoints and shutdown.
     work: Stall,
-    /// The same, but only while a server process is blocked.
+    /// Like `work`, but counted only while a server process is blocked.
     blocked_work: Stall,
 }
 
-/// Everything that the probes have shown so far.
+/// The accumulated results of all probes so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Evidence {
     server: Option<Server>,
@@ -111,7 +111,7 @@ impl Evidence {
         self.server = Some(server);
     }
 
-    /// The verdict.
+    /// Returns the health verdict under `policy`.
     pub(crate) fn verdict(&self, policy: &HealthPolicy) -> Health {
         let mut findings = match &self.server {
             Some(server) => server.findings(policy),
@@ -119,9 +119,9 @@ impl Evidence {
         };
         findings.extend(self.server.as_ref().and_then(|server| server.login_finding(policy)));
         let crashes = self.crashes.len();
-        // A primary that no other node has replaced serves again after its recovery, and must not stay failed.
+        // A primary that no other node has replaced serves clients again after its recovery, so it must not stay failed.
         let is_recent = self.crashes.last().is_some_and(|at| self.probed_at < *at + PERIOD * 3);
-        let crash_loop = is_recent && policy.max_crashes.is_some_and(|most| crashes >= most);
+        let crash_loop = is_recent && policy.max_crashes.is_some_and(|limit| crashes >= limit);
         if crashes > 1 || (crashes == 1 && policy.max_crashes.is_some()) {
             findings.push((failed_if(crash_loop), format!("crashes of the primary in the last 10 minutes: {crashes}")));
         }
@@ -161,7 +161,7 @@ impl Server {
         let advanced = probes.position.is_some() && probes.position != self.position;
         let hung_for = self.query.stuck.max(self.connection.stuck);
         let writes_wal = advanced || probes.wal_writes.zip(last.wal_writes).is_some_and(|(now, before)| now != before);
-        // Silence may then affect only the agent's own connections.
+        // In these cases a missing response may affect only the agent's own connections.
         let may_serve = probes.unblocked || (writes_wal && role == Role::Primary);
         let storage = match (silent(&probes.storage), writes_wal || probes.device != last.device) {
             (false, _) => Storage::Responsive,
@@ -170,11 +170,11 @@ impl Server {
         };
         self.storage = self.storage.after(storage != Storage::Responsive, storage == Storage::Slow, elapsed);
         let accepts = may_serve || probes.children != last.children;
-        self.connection = self.connection.after_on(storage, silent(&probes.connection), accepts, elapsed);
-        self.query = self.query.after_on(storage, silent(&probes.query), may_serve || probes.busy || !self.had_session, elapsed);
+        self.connection = self.connection.after_with_storage(storage, silent(&probes.connection), accepts, elapsed);
+        self.query = self.query.after_with_storage(storage, silent(&probes.query), may_serve || probes.busy || !self.had_session, elapsed);
         if probes.query != Probe::Silent {
             self.had_session = probes.query == Probe::Passed;
-            self.wal = self.wal.after_on(storage, probes.backlog && !advanced, false, elapsed);
+            self.wal = self.wal.after_with_storage(storage, probes.backlog && !advanced, false, elapsed);
         }
         self.login = self.login.after(probes.login_error.is_some() && probes.stage == Stage::Ready, false, elapsed);
         self.rejected = match probes.query {
@@ -183,10 +183,10 @@ impl Server {
             Probe::Error(_) => Some(self.rejected.map_or(Duration::ZERO, |so_far| so_far + elapsed)),
         };
         let replays = advanced && role != Role::Primary;
-        let begins = probes.stage != last.stage || self.role != Some(role);
-        let works = replays || probes.work != last.work;
-        self.work = self.work.after(!begins, works, elapsed);
-        self.blocked_work = self.blocked_work.after_on(storage, !begins, works || probes.unblocked, elapsed);
+        let is_new_phase = probes.stage != last.stage || self.role != Some(role);
+        let has_progressed = replays || probes.work != last.work;
+        self.work = self.work.after(!is_new_phase, has_progressed, elapsed);
+        self.blocked_work = self.blocked_work.after_with_storage(storage, !is_new_phase, has_progressed || probes.unblocked, elapsed);
         // A shutdown that follows a hang gets a new `hang_timeout` only by making progress.
         if (last.stage, probes.stage) == (Stage::Ready, Stage::Stopping) && probes.work == last.work && !hung_for.is_zero() {
             self.work = Stall { waiting: Some(hung_for), stuck: hung_for };
@@ -201,12 +201,13 @@ impl Server {
         policy.detects_hangs && self.login.stuck >= policy.hang_timeout
     }
 
-    /// A leader stays degraded: its sessions still commit, and end in a switchover. A failed one would be killed.
+    /// Returns the finding for failing logins. A leader stays degraded, because its existing sessions still commit and a switchover ends
+    /// them cleanly. A failed leader would be killed.
     fn login_finding(&self, policy: &HealthPolicy) -> Option<(Level, String)> {
         let error = self.last.login_error.as_ref().filter(|_| self.login.waiting.is_some())?;
-        // A standby that rejects the agent too reports no position, and so is no candidate already.
-        let looks_usable = self.role == Some(Role::Replica) && self.rejected.is_none();
-        let level = failed_if(self.fails_logins(policy) && looks_usable);
+        // A standby that also rejects the agent's query reports no position, so it is already ineligible.
+        let appears_eligible = self.role == Some(Role::Replica) && self.rejected.is_none();
+        let level = failed_if(self.fails_logins(policy) && appears_eligible);
         Some((level, format!("new sessions fail, which a restart of PostgreSQL may repair: {error}")))
     }
 

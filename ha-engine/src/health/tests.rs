@@ -16,31 +16,31 @@ fn at(round: u32) -> Moment {
     Moment::from_origin(PERIOD * round)
 }
 
-fn answered() -> Probes {
+fn healthy_probes() -> Probes {
     Probes { postmaster: 1, position: Some(Lsn(1)), checkpointer: Some(2), ..Probes::default() }
 }
 
-/// Changes the probes of a round.
+/// A function that modifies the probes of a round, given the round's number.
 type Symptom = fn(&mut Probes, u64);
 
-/// The verdict after one healthy round and `rounds` with `symptom`.
+/// Returns the verdict after one healthy round followed by `rounds` rounds with `symptom`.
 fn verdict(settings: &Value, role: Role, rounds: u32, symptom: Symptom) -> Health {
     let mut evidence = Evidence::default();
-    evidence.add(Some(answered()), role, at(0));
+    evidence.add(Some(healthy_probes()), role, at(0));
     for round in 1..=rounds {
-        let mut probes = answered();
+        let mut probes = healthy_probes();
         symptom(&mut probes, round.into());
         evidence.add(Some(probes), role, at(round));
     }
     evidence.verdict(&policy(settings))
 }
 
-fn silent_query(probes: &mut Probes) {
+fn hang_query(probes: &mut Probes) {
     (probes.query, probes.position, probes.checkpointer) = (Probe::Silent, None, None);
 }
 
 #[test]
-fn a_stall_fails_a_server_only_without_independent_progress() {
+fn stall_fails_server_only_without_other_progress() {
     let refused = |probes: &mut Probes, _| probes.query = Probe::Error("too many clients".to_owned());
     let cases: [(&str, Role, Symptom, _); 26] = [
         ("idle", Role::Primary, |_, _| {}, Healthy),
@@ -52,7 +52,7 @@ fn a_stall_fails_a_server_only_without_independent_progress() {
         ("promotion waits", Role::Promoted, |p, _| p.unblocked = true, Degraded),
         ("shutdown waits", Role::Primary, |p, _| (p.stage, p.unblocked) = (Stage::Stopping, true), Degraded),
         ("connection storm", Role::Primary, |p, n| (p.connection, p.children) = (Probe::Silent, n), Degraded),
-        ("backends hang", Role::Primary, |p, _| silent_query(p), Failed),
+        ("backends hang", Role::Primary, |p, _| hang_query(p), Failed),
         ("CPU saturated", Role::Primary, |p, _| (p.query, p.busy) = (Probe::Silent, true), Degraded),
         ("login refused", Role::Primary, refused, Degraded),
         ("login hangs", Role::Primary, |p, n| p.query = if n == 1 { Probe::Error("lost".to_owned()) } else { Probe::Silent }, Degraded),
@@ -79,7 +79,7 @@ fn a_stall_fails_a_server_only_without_independent_progress() {
 }
 
 #[test]
-fn a_full_disk_and_a_crash_loop_fail_a_primary_if_configured() {
+fn full_disk_and_crash_loop_fail_primary_if_configured() {
     let full: Symptom = |p, _| (p.storage, p.disk_full) = (Probe::Error("full".to_owned()), true);
     assert_eq!(verdict(&json!({"failover_on_full_disk": true}), Role::Primary, 1, full).level(), Failed);
     let crash: Symptom = |p, n| p.checkpointer = i32::try_from(n + 2).ok();
@@ -91,8 +91,8 @@ fn a_full_disk_and_a_crash_loop_fail_a_primary_if_configured() {
 }
 
 #[test]
-fn a_pause_of_the_whole_machine_and_a_former_postmaster_are_no_evidence() {
-    let silent = Probes { connection: Probe::Silent, ..answered() };
+fn machine_suspend_and_old_postmaster_do_not_count_as_hang() {
+    let silent = Probes { connection: Probe::Silent, ..healthy_probes() };
     let mut evidence = Evidence::default();
     for round in [0, 100] {
         evidence.add(Some(silent.clone()), Role::Primary, at(round));
@@ -106,9 +106,9 @@ fn a_pause_of_the_whole_machine_and_a_former_postmaster_are_no_evidence() {
 
 /// Must hold: LIV11
 #[test]
-fn a_shutdown_does_not_extend_the_deadline_of_a_hang_unless_it_makes_progress() {
+fn shutdown_extends_hang_timeout_only_if_it_progresses() {
     fn hangs_then_stops(probes: &mut Probes, round: u64) {
-        if round <= 5 { silent_query(probes) } else { probes.stage = Stage::Stopping }
+        if round <= 5 { hang_query(probes) } else { probes.stage = Stage::Stopping }
     }
     let checkpoints: Symptom = |probes, round| {
         hangs_then_stops(probes, round);
@@ -119,18 +119,18 @@ fn a_shutdown_does_not_extend_the_deadline_of_a_hang_unless_it_makes_progress() 
 }
 
 #[test]
-fn stalled_storage_is_no_reason_for_an_immediate_shutdown() {
+fn stalled_storage_does_not_cause_immediate_shutdown() {
     let health = verdict(&json!({}), Role::Primary, 30, |p, _| (p.stage, p.storage) = (Stage::Stopping, Probe::Silent));
     assert_eq!((health.level(), health.is_hung()), (Failed, false));
 }
 
 #[test]
 fn brief_storage_stalls_do_not_hide_a_hang() {
-    fn stall_at_times(probes: &mut Probes, round: u64) {
+    fn stall_every_fourth_round(probes: &mut Probes, round: u64) {
         probes.storage = if round.is_multiple_of(4) { Probe::Silent } else { Probe::Passed };
     }
     let cases: [(&str, Symptom, _); 5] = [
-        ("queries hang", |p, _| silent_query(p), Failed),
+        ("queries hang", |p, _| hang_query(p), Failed),
         ("the postmaster hangs", |p, _| p.connection = Probe::Silent, Failed),
         ("WAL is stuck", |p, _| p.backlog = true, Failed),
         ("the shutdown is stuck", |p, _| p.stage = Stage::Stopping, Failed),
@@ -138,11 +138,11 @@ fn brief_storage_stalls_do_not_hide_a_hang() {
     ];
     for (what, symptom, level) in cases {
         let mut evidence = Evidence::default();
-        evidence.add(Some(answered()), Role::Primary, at(0));
+        evidence.add(Some(healthy_probes()), Role::Primary, at(0));
         for round in 1..=30 {
-            let mut probes = answered();
+            let mut probes = healthy_probes();
             symptom(&mut probes, round.into());
-            stall_at_times(&mut probes, round.into());
+            stall_every_fourth_round(&mut probes, round.into());
             evidence.add(Some(probes), Role::Primary, at(round));
         }
         assert_eq!(evidence.verdict(&policy(&json!({}))).level(), level, "{what}");
@@ -159,15 +159,16 @@ fn only_errors_count_as_rejected_queries() {
         ("one query succeeds", |p, n| p.query = error_if(n != 7, Probe::Passed), 2),
         ("errors arrive late", |p, n| p.query = error_if(n % 2 == 0, Probe::Silent), 4),
         ("overload after one error", |p, n| p.query = error_if(n == 1, Probe::Silent), 0),
-        ("overload", |p, _| silent_query(p), 0),
+        ("overload", |p, _| hang_query(p), 0),
     ];
     for (what, symptom, rounds) in cases {
         assert_eq!(verdict(&json!({}), Role::Replica, 10, symptom).rejected, PERIOD * rounds, "{what}");
     }
 }
 
+/// The errors count once they have lasted for `hang_timeout`.
 #[test]
-fn internal_login_errors_count_after_hang_timeout_and_never_make_a_leader_fail() {
+fn persistent_login_errors_fail_standby_but_only_degrade_leader() {
     let fails: Symptom = |probes, _| probes.login_error = Some("could not open shared memory segment".to_owned());
     let sometimes: Symptom = |probes, round| probes.login_error = (round % 4 != 0).then(|| "cache lookup failed".to_owned());
     let without_session: Symptom = |probes, _| (probes.login_error, probes.query) = (Some(String::new()), Probe::Error(String::new()));

@@ -11,13 +11,14 @@ use crate::types::observation::{DataDir, Monitor, PeerAnswer, PrimaryMonitor, Ta
 
 /// Must hold: case 31
 #[test]
-fn the_lock_is_renewed_during_a_task() {
+fn lock_is_renewed_during_task() {
     let mut situation = Situation::primary().led_by("a").busy(TaskKind::Restart);
     assert_eq!(situation.line(), "updated leader lock during a task");
 }
 
+/// Must hold: case 43
 #[test]
-fn hard_case_43_a1_crash_recovery_that_takes_too_long_makes_room() {
+fn crash_recovery_is_cancelled_after_start_timeout() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a").busy(TaskKind::CrashRecovery).peer("b", standby_answer(1000));
     assert_eq!(situation.line(), "updated leader lock during a task");
     situation.now = situation.now + Duration::from_secs(300);
@@ -26,8 +27,9 @@ fn hard_case_43_a1_crash_recovery_that_takes_too_long_makes_room() {
     assert!(deeds(&decision).contains(&&Command::CancelTask));
 }
 
+/// Must hold: case 30
 #[test]
-fn hard_case_30_a3_losing_the_lock_during_pre_promote_cancels_the_promotion() {
+fn lock_loss_during_pre_promote_cancels_promotion() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: true });
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader before promote");
@@ -35,17 +37,17 @@ fn hard_case_30_a3_losing_the_lock_during_pre_promote_cancels_the_promotion() {
 }
 
 #[test]
-fn losing_the_lock_during_a_restart_stops_the_primary() {
+fn lock_loss_during_restart_stops_primary() {
     let mut situation = Situation::primary().led_by("a").busy(TaskKind::Restart);
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
-    assert_eq!(deeds(&decision), [&Command::Demote(DemoteKind::ImmediateNoLock), &Command::CancelTask], "clients go first");
+    assert_eq!(deeds(&decision), [&Command::Demote(DemoteKind::ImmediateNoLock), &Command::CancelTask], "the demotion comes first");
 }
 
 /// Must hold: SAF7
 #[test]
-fn restart_of_a_former_primary_ends_with_maintenance_mode() {
+fn restart_of_former_primary_is_cancelled_unless_paused() {
     for (is_paused, is_standby, is_cancelled) in [(false, false, true), (true, false, false), (false, true, false)] {
         let situation = Situation::stopped(Role::Demoted).led_by("b").busy(TaskKind::Restart);
         let mut situation = if is_paused { situation.paused() } else { situation };
@@ -54,36 +56,38 @@ fn restart_of_a_former_primary_ends_with_maintenance_mode() {
     }
 }
 
-/// Must hold: X10
+/// Must hold: X10, case 32
 #[test]
-fn hard_case_32_x10_losing_the_lock_during_a_promotion_stops_it_too() {
+fn lock_loss_during_promotion_stops_server() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: false });
     situation.obs.server.role = Role::Promoted;
     assert_eq!(situation.line(), "lost leader lock during a task");
 }
 
 #[test]
-fn a_task_of_a_replica_just_goes_on() {
+fn replica_task_continues_without_lock() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
     assert_eq!(situation.line(), "a task in progress");
 }
 
+/// Must hold: case 89
 #[test]
-fn hard_case_89_in_pause_a_lost_lock_interrupts_nothing() {
+fn lock_loss_does_not_interrupt_task_while_paused() {
     let mut situation = Situation::primary().led_by("b").busy(TaskKind::Restart).paused();
     assert_eq!(situation.line(), "a task in progress");
 }
 
 #[test]
-fn losing_the_lock_during_a_demotion_stops_the_server_at_once() {
+fn lock_loss_during_demotion_stops_server_immediately() {
     let mut situation = Situation::primary().led_by("b").busy(TaskKind::Demote);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
     assert_eq!(deeds(&decision), [&Command::StopImmediately]);
 }
 
+/// `b` is the rewind source. A free lock does not cancel the rewind, and neither does a new leader in maintenance mode.
 #[test]
-fn a_rewind_is_cancelled_only_when_another_member_has_replaced_its_source() {
+fn rewind_is_cancelled_only_when_another_member_leads() {
     let stopped = || Situation::stopped(Role::Demoted).busy(TaskKind::Rewind);
     for (mut situation, is_cancelled) in
         [(stopped().led_by("c"), true), (stopped().led_by("b"), false), (stopped(), false), (stopped().led_by("c").paused(), false)]
@@ -95,7 +99,7 @@ fn a_rewind_is_cancelled_only_when_another_member_has_replaced_its_source() {
 
 /// Must hold: LIV12
 #[test]
-fn leader_repairs_a_rolled_back_history_while_it_prepares_a_stop() {
+fn leader_repairs_rolled_back_history_while_preparing_stop() {
     for (timeline_of_b, repairs) in [(2, true), (3, false)] {
         let mut answer = standby_answer(1000);
         if let PeerAnswer::Status(status) = &mut answer {

@@ -1,4 +1,4 @@
-//! The released `decide`, used through its public types alone.
+//! Tests the released `decide` function through its public types only.
 
 use std::sync::Arc;
 
@@ -10,26 +10,26 @@ use crate::decide::memory::{Critical, Memory, RewindState};
 use crate::decide::observation::PeerAnswer;
 use crate::decide::{Now, decide};
 
-/// The decision, and the requests that led to it.
-fn drive(mut it: Situation, memory: &Memory) -> (Decision, Vec<Ask>) {
-    it.obs.view = Ok(Arc::new(it.view.clone()));
+/// Runs `decide` to completion. Returns the decision and the requests that it made.
+fn drive(mut situation: Situation, memory: &Memory) -> (Decision, Vec<Ask>) {
+    situation.obs.view = Ok(Arc::new(situation.view.clone()));
     let (mut answers, mut asked) = (Answers::default(), Vec::new());
     loop {
-        let asks = match decide(&it.obs, &it.cfg, memory, Now { moment: it.now, wall: it.wall }, &answers) {
+        let asks = match decide(&situation.obs, &situation.cfg, memory, Now { moment: situation.now, wall: situation.wall }, &answers) {
             Step::Done(decision) => return (*decision, asked),
             Step::Ask(asks) => asks,
         };
         for ask in asks {
-            assert!(answers.get(&ask).is_none(), "{ask:?} is repeated");
-            let peer = |name: &str| it.peers.get(name).cloned().unwrap_or(PeerAnswer::Unreachable);
+            assert!(answers.get(&ask).is_none(), "the request {ask:?} was made twice");
+            let peer = |name: &str| situation.peers.get(name).cloned().unwrap_or(PeerAnswer::Unreachable);
             let answer = match &ask {
-                Ask::RenewLock => Answer::Renewal(it.renewal),
-                Ask::AcquireLock => Answer::Acquisition(it.acquisition.clone()),
-                Ask::Load(_) => Answer::View(it.obs.view.clone()),
+                Ask::RenewLock => Answer::Renewal(situation.renewal),
+                Ask::AcquireLock => Answer::Acquisition(situation.acquisition.clone()),
+                Ask::Load(_) => Answer::View(situation.obs.view.clone()),
                 Ask::Poll(targets) => Answer::Peers(targets.iter().map(|to| (to.name.clone(), peer(to.name.as_str()))).collect()),
-                Ask::OwnTimeline => Answer::OwnTimeline(it.own_timeline),
-                Ask::ControlData => Answer::ControlData(it.control.clone()),
-                Ask::RecoveryDiff(_) => Answer::RecoveryDiff(it.recovery_diff),
+                Ask::OwnTimeline => Answer::OwnTimeline(situation.own_timeline),
+                Ask::ControlData => Answer::ControlData(situation.control.clone()),
+                Ask::RecoveryDiff(_) => Answer::RecoveryDiff(situation.recovery_diff),
                 _ => Answer::Written(true),
             };
             asked.push(ask.clone());
@@ -39,7 +39,7 @@ fn drive(mut it: Situation, memory: &Memory) -> (Decision, Vec<Ask>) {
 }
 
 #[test]
-fn an_election_uses_the_callers_answers_and_updates_its_memory() {
+fn election_uses_caller_responses_and_updates_memory() {
     for leader in [None, Some("b")] {
         let against =
             |position| drive(Situation::replica().requested(leader, None).peer("c", standby_answer(position)), &Memory::default()).0;
@@ -50,21 +50,21 @@ fn an_election_uses_the_callers_answers_and_updates_its_memory() {
 }
 
 #[test]
-fn the_callers_memory_applies() {
+fn decision_uses_memory_passed_by_caller() {
     let memory = Memory { released_lock_at: Some(Situation::replica().now), ..Memory::default() };
     let (decision, _) = drive(Situation::replica(), &memory);
     assert_eq!((decision.task, decision.memory.released_lock_at), (None, memory.released_lock_at));
 }
 
 #[test]
-fn a_primary_without_the_lock_is_demoted() {
+fn primary_without_lock_is_demoted() {
     let (decision, _) = drive(Situation::primary().led_by("b"), &Memory::default());
     assert!(decision.effects.contains(&Effect::Demote(DemoteKind::ImmediateNoLock)));
     assert_eq!(decision.memory.rewind, RewindState::Check);
 }
 
 #[test]
-fn a_lock_that_names_this_node_is_trusted() {
+fn lock_naming_this_node_is_trusted_without_poll() {
     let (decision, asked) = drive(Situation::stopped(Role::Primary).led_by("a").control_state("in production"), &Memory::default());
     assert!(matches!(decision.task, Some(Task::StartPrimaryAfterFailure { .. })));
     assert_eq!(asked, [Ask::RenewLock, Ask::ControlData]);

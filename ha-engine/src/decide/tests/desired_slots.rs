@@ -61,7 +61,7 @@ fn dropped(decision: &Decision) -> Vec<String> {
 }
 
 fn tags(value: Value) -> Tags {
-    let Value::Object(tags) = value else { panic!("tags are an object") };
+    let Value::Object(tags) = value else { panic!("the tags must be a JSON object") };
     Tags(tags)
 }
 
@@ -86,7 +86,7 @@ fn configured(mut situation: Situation, document: Value) -> Situation {
 
 /// Must hold: P14-1
 #[test]
-fn a_slot_is_named_like_its_member_in_letters_that_postgresql_takes() {
+fn member_names_are_converted_to_valid_slot_names() {
     let mut situation = leader();
     situation.view.members[1].name = "pg-0.Node".into();
     situation.view.members[2].name = "zwei ü".into();
@@ -95,26 +95,26 @@ fn a_slot_is_named_like_its_member_in_letters_that_postgresql_takes() {
 
 /// Must hold: P14-2
 #[test]
-fn every_node_has_slots_for_all_others_and_moves_those_that_nobody_uses() {
+fn all_nodes_create_member_slots_and_replicas_advance_them() {
     assert_eq!(created(&leader().decide()), ["b", "c"]);
     assert_eq!(created(&replica().decide()), ["b", "c"]);
-    let told = |position: u64| Some([("b".to_owned(), Lsn(position)), ("c".to_owned(), Lsn(position))].into());
-    for (mut situation, position, moved) in [
+    let published = |position: u64| Some([("b".to_owned(), Lsn(position)), ("c".to_owned(), Lsn(position))].into());
+    for (mut situation, position, advanced) in [
         (replica(), 700, vec![("b".to_owned(), Lsn(700)), ("c".to_owned(), Lsn(700))]),
-        // Hard case 103: a slot never advances beyond the standby's own WAL.
+        // A slot never advances beyond the standby's own WAL (case 103).
         (replica(), 2000, vec![("b".to_owned(), Lsn(1000)), ("c".to_owned(), Lsn(1000))]),
         (replica(), 500, Vec::new()),
-        // Their owners move them.
+        // On the leader, the streaming standbys advance their own slots.
         (leader(), 700, Vec::new()),
     ] {
         situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
-        situation.view.status.slots = told(position);
-        assert_eq!(plan(&situation.decide()), SlotPlan { advance: moved, ..SlotPlan::default() }, "{position}");
+        situation.view.status.slots = published(position);
+        assert_eq!(plan(&situation.decide()), SlotPlan { advance: advanced, ..SlotPlan::default() }, "{position}");
     }
 }
 
 #[test]
-fn a_slot_that_is_used_is_not_moved_by_us() {
+fn active_slot_is_not_advanced_by_agent() {
     let mut situation = replica();
     situation.obs.server.slots = Some(vec![SlotObservation { active: true, ..slot("b") }, slot("c")]);
     situation.view.status.slots = Some([("b".to_owned(), Lsn(700))].into());
@@ -123,22 +123,23 @@ fn a_slot_that_is_used_is_not_moved_by_us() {
 
 /// Must hold: P14-4
 #[test]
-fn without_a_time_to_live_only_those_who_stream_from_here_have_slots() {
-    let at_once = || json!({"member_slots_ttl": 0});
-    assert_eq!(created(&configured(leader(), at_once()).decide()), ["b", "c"]);
-    assert_eq!(created(&configured(replica(), at_once()).decide()), Vec::<String>::new());
-    let mut cascade = configured(replica(), at_once());
+fn zero_slot_ttl_keeps_slots_only_for_direct_downstreams() {
+    let zero_ttl = || json!({"member_slots_ttl": 0});
+    assert_eq!(created(&configured(leader(), zero_ttl()).decide()), ["b", "c"]);
+    assert_eq!(created(&configured(replica(), zero_ttl()).decide()), Vec::<String>::new());
+    let mut cascade = configured(replica(), zero_ttl());
     tag(&mut cascade, "c", json!({"replicatefrom": "a"}));
     assert_eq!(created(&cascade.decide()), ["c"]);
-    let mut gone = configured(leader(), at_once());
+    let mut gone = configured(leader(), zero_ttl());
     gone.view.members.retain(|member| member.name != "c");
     gone.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
     assert_eq!(dropped(&gone.decide()), ["c"]);
 }
 
+/// The member uses the slot on its upstream. The leader keeps a second one in reserve.
 /// Must hold: P14-8
 #[test]
-fn the_slot_of_a_cascading_member_is_its_upstreams_and_a_reserve_of_the_leader() {
+fn cascading_member_slot_is_advanced_except_on_its_upstream() {
     let cascade = |mut situation: Situation| {
         tag(&mut situation, "c", json!({"replicatefrom": "b"})).record.xlog_location = Some(Lsn(800));
         situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
@@ -147,23 +148,23 @@ fn the_slot_of_a_cascading_member_is_its_upstreams_and_a_reserve_of_the_leader()
     };
     // On the leader the slot advances to the position in the member key, because no consumer advances it.
     assert_eq!(plan(&cascade(leader()).decide()).advance, [("c".to_owned(), Lsn(800))]);
-    // `a` is what `c` follows: the slot is in use, or will be.
+    // `c` streams from `a`, so the slot is in use or soon will be.
     let mut upstream = cascade(replica());
     tag(&mut upstream, "c", json!({"replicatefrom": "a"}));
     assert_eq!(plan(&upstream.decide()), SlotPlan::default());
     // A member that names an unknown upstream streams from the leader.
-    let mut stray = cascade(leader());
-    tag(&mut stray, "c", json!({"replicatefrom": "gone"}));
-    assert_eq!(plan(&stray.decide()), SlotPlan::default());
-    // A leader does not stream from anybody.
-    let mut leads = cascade(replica());
-    tag(&mut leads, "b", json!({"replicatefrom": "a"})).record.xlog_location = Some(Lsn(900));
-    assert_eq!(plan(&leads.decide()).advance.first(), Some(&("b".to_owned(), Lsn(900))));
+    let mut unknown_upstream = cascade(leader());
+    tag(&mut unknown_upstream, "c", json!({"replicatefrom": "gone"}));
+    assert_eq!(plan(&unknown_upstream.decide()), SlotPlan::default());
+    // The leader `b` has no upstream, so its `replicatefrom` tag is ignored.
+    let mut tagged_leader = cascade(replica());
+    tag(&mut tagged_leader, "b", json!({"replicatefrom": "a"})).record.xlog_location = Some(Lsn(900));
+    assert_eq!(plan(&tagged_leader.decide()).advance.first(), Some(&("b".to_owned(), Lsn(900))));
 }
 
 /// Must hold: P14-9
 #[test]
-fn a_member_that_does_not_stream_has_no_slot_anywhere() {
+fn nostream_member_has_no_slot_on_any_node() {
     for mut situation in [leader(), replica()] {
         tag(&mut situation, "c", json!({"nostream": true, "replicatefrom": "a"}));
         situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
@@ -173,7 +174,7 @@ fn a_member_that_does_not_stream_has_no_slot_anywhere() {
 
 /// Must hold: P14-11
 #[test]
-fn a_node_that_never_leads_keeps_only_the_slots_of_those_that_it_feeds() {
+fn nofailover_replica_keeps_slots_only_for_its_downstreams() {
     let mut situation = configured(replica().tagged("nofailover", json!(true)), json!({"slots": {"ps": null, "ls": ls()}}));
     situation.view.status.retain_slots = vec!["gone".to_owned()];
     situation.view.status.slots = Some([("ls".to_owned(), Lsn(600))].into());
@@ -184,12 +185,12 @@ fn a_node_that_never_leads_keeps_only_the_slots_of_those_that_it_feeds() {
 }
 
 #[test]
-fn a_leader_that_would_not_lead_by_itself_has_slots_for_its_standbys() {
+fn nofailover_leader_creates_slots_for_its_standbys() {
     assert_eq!(created(&leader().tagged("nofailover", json!(true)).decide()), ["b", "c"]);
 }
 
 #[test]
-fn members_that_share_a_name_for_their_slots_are_told_and_share_one() {
+fn colliding_slot_names_log_error_and_share_one_slot() {
     let mut situation = leader();
     situation.view.members[1].name = "b-1".into();
     situation.view.members[2].name = "b.1".into();
@@ -198,10 +199,10 @@ fn members_that_share_a_name_for_their_slots_are_told_and_share_one() {
     assert!(says(&decision, Severity::Error, "Following cluster members share a replication slot name: b-1, b.1 map to b_1"));
 }
 
-/// The former leader's member key expires with its lock.
-/// Must hold: SAF21
+/// The former leader's member key expires with its lock, but its slot is retained. No slot with an `xmin` is dropped before the promotion.
+/// Must hold: SAF21, case 102
 #[test]
-fn hard_case_102_the_slot_of_a_former_leader_is_retained_and_no_slot_with_xmin_is_dropped_before_the_promotion() {
+fn former_leader_slot_and_xmin_slots_are_kept_during_election() {
     let mut situation = Situation::replica();
     situation.view.members.retain(|member| member.name != "b");
     situation.view.status.retain_slots = ["a", "b", "c"].map(str::to_owned).to_vec();
@@ -222,17 +223,17 @@ fn hard_case_102_the_slot_of_a_former_leader_is_retained_and_no_slot_with_xmin_i
 }
 
 #[test]
-fn the_xmin_of_a_slot_that_may_be_used_is_left_alone() {
+fn slot_with_xmin_is_kept_if_it_may_be_used() {
     let mut situation = leader();
     situation.view.status.retain_slots = vec!["gone".to_owned()];
     let held = |name: &str| SlotObservation { xmin: Some(TransactionId(7)), ..slot(name) };
     situation.obs.server.slots = Some(vec![held("b"), slot("c"), held("gone")]);
-    assert_eq!(plan(&situation.decide()), SlotPlan::default(), "b is expected, and of `gone` nobody knows");
+    assert_eq!(plan(&situation.decide()), SlotPlan::default(), "b is expected to connect, and the upstream of `gone` is unknown");
 }
 
-/// Physical slots.
+/// Must hold: case 103
 #[test]
-fn hard_case_103_a_lost_slot_and_one_without_wal_are_made_anew() {
+fn lost_or_unreserved_physical_slots_are_recreated() {
     let lost = SlotObservation { lost: true, restart_lsn: None, ..slot("b") };
     let foreign = SlotObservation { restart_lsn: None, ..slot("c") };
     let situation = |paused: bool, ignored: Value| {
@@ -246,13 +247,13 @@ fn hard_case_103_a_lost_slot_and_one_without_wal_are_made_anew() {
     assert_eq!((dropped(&decision), found.create.as_slice()), (vec!["b".to_owned(), "c".to_owned()], &["b".to_owned()][..]));
     assert_eq!(found.drop[0].reason, "Trying to drop replication slot 'b' with wal_status=lost");
     assert!(found.drop[1].reason.starts_with("Dropping physical replication slot c because it has no restart_lsn. "), "{found:?}");
-    assert_eq!(dropped(&situation(true, json!([]))), ["c"], "a lost slot stays in pause");
-    assert_eq!(dropped(&situation(false, json!([{"name": "b"}]))), ["c"], "and if it is to be ignored");
+    assert_eq!(dropped(&situation(true, json!([]))), ["c"], "a lost slot is kept in maintenance mode");
+    assert_eq!(dropped(&situation(false, json!([{"name": "b"}]))), ["c"], "a lost slot is kept if `ignore_slots` matches it");
 }
 
 /// Must hold: P14-5, SAF21
 #[test]
-fn an_unknown_slot_is_dropped_unless_in_pause_or_ignored() {
+fn unknown_slot_is_dropped_unless_paused_or_ignored() {
     let mut decoding = logical("foreign");
     decoding.plugin = Some("test_decoding".to_owned());
     for (found, ignored, stays) in [
@@ -263,7 +264,7 @@ fn an_unknown_slot_is_dropped_unless_in_pause_or_ignored() {
         (slot("foreign"), json!([{"name": "foreign", "type": "logical"}]), false),
         (slot("foreign"), json!([{"name": null, "database": ""}]), true),
         (slot("foreign"), json!([{"name": 5}, {"name": ""}]), false),
-        // A mistake hides which slots are meant.
+        // A malformed entry could refer to any slot, so none is dropped.
         (slot("foreign"), json!(["foreign"]), true),
         (decoding.clone(), json!([{"type": "logical", "database": "postgres", "plugin": "test_decoding"}]), true),
         (decoding.clone(), json!([{"plugin": "pgoutput"}, {"database": "app"}]), false),
@@ -275,12 +276,12 @@ fn an_unknown_slot_is_dropped_unless_in_pause_or_ignored() {
         let expected: &[&str] = if stays { &[] } else { &["foreign"] };
         assert_eq!(dropped(&decision), expected, "{ignored}");
         let mut paused = situation.paused();
-        assert_eq!(dropped(&paused.decide()), Vec::<String>::new(), "in pause");
+        assert_eq!(dropped(&paused.decide()), Vec::<String>::new(), "no slot is dropped in maintenance mode");
     }
 }
 
 #[test]
-fn a_store_without_configuration_changes_no_slot() {
+fn slots_are_unchanged_while_config_key_is_missing() {
     for mut situation in [leader(), replica()] {
         situation.view.config = None;
         situation.obs.server.slots = Some(["b", "foreign"].map(slot).to_vec());
@@ -291,7 +292,7 @@ fn a_store_without_configuration_changes_no_slot() {
 }
 
 #[test]
-fn all_managed_slots_disappear_when_slots_are_not_used() {
+fn managed_slots_are_dropped_when_use_slots_is_off() {
     for mut situation in [leader(), replica()] {
         situation.obs.use_slots = false;
         situation.cfg = global(json!({"slots": {"ps": null}, "ignore_slots": [{"name": "foreign"}]}));
@@ -306,7 +307,7 @@ fn ls() -> Value {
 
 /// The attributes of a permanent slot, and the result on a primary: physical, logical, no slot, or an error.
 #[test]
-fn a_permanent_slot_is_what_its_attributes_say() {
+fn permanent_slot_type_follows_its_attributes() {
     for (attributes, physical, logical, error) in [
         (json!(null), true, false, None),
         (json!({}), true, false, None),
@@ -328,14 +329,14 @@ fn a_permanent_slot_is_what_its_attributes_say() {
         let decision = situation.decide();
         assert_eq!(created(&decision) == ["s"], physical, "{attributes}");
         assert_eq!(work(&decision).create.iter().any(|slot| slot.name == "s"), logical, "{attributes}");
-        let told = decision.commands.iter().filter(|command| matches!(command, Command::Log(Severity::Error, _))).count();
-        assert_eq!(told, usize::from(error.is_some()), "{attributes}");
+        let errors_logged = decision.commands.iter().filter(|command| matches!(command, Command::Log(Severity::Error, _))).count();
+        assert_eq!(errors_logged, usize::from(error.is_some()), "{attributes}");
         assert!(error.is_none_or(|error| says(&decision, Severity::Error, error)), "{attributes}");
     }
 }
 
 #[test]
-fn a_permanent_slot_with_a_name_that_postgresql_refuses_is_told_and_left_out() {
+fn invalid_permanent_slot_name_is_logged_and_skipped() {
     let long = "x".repeat(64);
     for name in ["Upper", "with-dash", "", long.as_str()] {
         let mut situation = configured(leader(), json!({"slots": {name: null}}));
@@ -347,7 +348,7 @@ fn a_permanent_slot_with_a_name_that_postgresql_refuses_is_told_and_left_out() {
 }
 
 #[test]
-fn a_standby_cluster_has_the_physical_slots_that_are_not_for_primaries_only() {
+fn standby_cluster_skips_logical_and_primary_only_slots() {
     let document = json!({"slots": {
         "always": null, "here": {"cluster_type": "standby"}, "there": {"cluster_type": "primary"}, "ls": ls(),
     }});
@@ -361,16 +362,17 @@ fn a_standby_cluster_has_the_physical_slots_that_are_not_for_primaries_only() {
 
 /// Must hold: P14-10
 #[test]
-fn a_permanent_slot_named_like_a_member_stays_when_the_member_is_gone() {
+fn permanent_slot_named_after_member_outlives_that_member() {
     let mut situation = configured(leader(), json!({"member_slots_ttl": 0, "slots": {"c": null, "a": null}}));
     situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
-    assert_eq!(plan(&situation.decide()), SlotPlan::default(), "and none is made for this node itself");
+    assert_eq!(plan(&situation.decide()), SlotPlan::default(), "a node creates no slot with its own name");
     situation.view.members.retain(|member| member.name != "c");
     assert_eq!(plan(&situation.decide()), SlotPlan::default());
 }
 
+/// The leader advances the slot only if it belongs to a cascading member.
 #[test]
-fn a_permanent_physical_slot_is_moved_on_replicas_and_on_the_leader_only_for_a_cascading_member() {
+fn permanent_physical_slot_is_advanced_on_replicas() {
     let ready = |mut situation: Situation| {
         situation = configured(situation, json!({"slots": {"ps": null}}));
         situation.obs.server.slots = Some(["b", "c", "ps"].map(slot).to_vec());
@@ -388,8 +390,8 @@ fn a_permanent_physical_slot_is_moved_on_replicas_and_on_the_leader_only_for_a_c
 }
 
 #[test]
-fn a_slot_of_another_kind_is_replaced_also_in_pause_and_if_it_is_ignored() {
-    for (found, attributes, made, line) in [
+fn slot_of_wrong_type_is_replaced_even_if_paused_or_ignored() {
+    for (found, attributes, to_create, line) in [
         (
             logical("ls"),
             json!(null),
@@ -409,14 +411,15 @@ fn a_slot_of_another_kind_is_replaced_also_in_pause_and_if_it_is_ignored() {
         let mut situation = configured(leader(), document).paused();
         situation.obs.server.slots = Some(vec![slot("b"), slot("c"), SlotObservation { name: "s".to_owned(), ..found }]);
         let plan = plan(&situation.decide());
-        assert_eq!((plan.drop.len(), plan.create), (1, made));
+        assert_eq!((plan.drop.len(), plan.create), (1, to_create));
         assert_eq!(plan.drop[0].reason, line);
     }
 }
 
-/// The slots of a cascading standby that is the only one left.
+/// This node is a cascading standby, and the only member left.
+/// Must hold: case 28
 #[test]
-fn hard_case_28_slots_are_computed_without_a_leader_in_the_view() {
+fn slots_are_planned_without_leader_in_view() {
     let mut situation = Situation::replica().tagged("replicatefrom", json!("b"));
     situation.view.members.retain(|member| member.name == "a");
     situation.view.status.retain_slots = ["b", "c"].map(str::to_owned).to_vec();
@@ -425,7 +428,7 @@ fn hard_case_28_slots_are_computed_without_a_leader_in_the_view() {
 }
 
 #[test]
-fn slots_are_made_while_this_node_is_being_promoted_and_not_during_any_other_task() {
+fn slots_are_created_during_promotion_but_not_other_tasks() {
     use crate::types::observation::TaskKind;
     let promoting = TaskKind::Promote { pre_promote_pending: false };
     assert_eq!(created(&Situation::replica().led_by("a").busy(promoting).decide()), ["b", "c"]);
@@ -433,7 +436,7 @@ fn slots_are_made_while_this_node_is_being_promoted_and_not_during_any_other_tas
 }
 
 #[test]
-fn nothing_is_done_about_slots_that_cannot_be_seen() {
+fn slots_are_unchanged_when_they_cannot_be_read() {
     let mut situation = leader();
     situation.obs.server.slots = None;
     situation.obs.server.monitor = Monitor::Failed;

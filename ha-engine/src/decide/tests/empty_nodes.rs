@@ -1,4 +1,4 @@
-//! An empty node neither wins over data nor blocks an election.
+//! A node without data neither takes precedence over a node with data nor blocks an election.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use crate::decide::state::action::{Ask, Command, Task};
 use crate::settings::SyncMode;
 use crate::types::observation::DataDir;
 
+/// A Raft partner that has not registered as a member delays the bootstrap only for a limited time.
 #[test]
-fn a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners() {
+fn bootstrap_waits_for_members_with_data_and_raft_partners() {
     for (what, role, hosts, seconds, bootstraps) in [
-        ("all are empty", "uninitialized", 3, 0, true),
+        ("all members are empty", "uninitialized", 3, 0, true),
         ("an external store", "uninitialized", 0, 0, true),
         ("a stopped server", "primary", 0, 600, false),
-        ("a silent partner", "uninitialized", 4, 59, false),
+        ("an unregistered partner", "uninitialized", 4, 59, false),
         ("another cluster's partner", "uninitialized", 4, 60, true),
     ] {
         let mut situation = Situation::stopped(Role::Uninitialized);
@@ -29,7 +30,7 @@ fn a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners() 
 }
 
 #[test]
-fn a_node_that_has_seen_a_leader_waits_for_members_after_a_store_outage() {
+fn bootstrap_after_store_outage_waits_if_leader_was_seen() {
     for (has_seen_leader, seconds, bootstraps) in [(true, 29, false), (true, 30, true), (false, 0, true)] {
         let mut situation = Situation::stopped(Role::Uninitialized);
         (situation.obs.server.data_dir, situation.view.initialize) = (DataDir::Empty, None);
@@ -43,7 +44,7 @@ fn a_node_that_has_seen_a_leader_waits_for_members_after_a_store_outage() {
 }
 
 #[test]
-fn an_election_after_a_store_rollback_needs_no_position_from_an_empty_node() {
+fn empty_node_does_not_block_election_after_store_rollback() {
     for (is_empty, seconds, wins) in [(true, 30, true), (true, 29, false), (false, 600, false)] {
         let mut situation = Situation::replica().peer("c", standby_answer(1000));
         situation.cfg.synchronous_mode = SyncMode::On;
@@ -56,7 +57,7 @@ fn an_election_after_a_store_rollback_needs_no_position_from_an_empty_node() {
     }
 }
 
-/// Three empty nodes of a cluster that the store still knows.
+/// Returns three empty nodes of a cluster whose keys are still in the store.
 fn wiped() -> Situation {
     let mut situation = Situation::stopped(Role::Uninitialized);
     situation.obs.server.data_dir = DataDir::Empty;
@@ -94,7 +95,7 @@ fn explanation(commands: &[Command]) -> Option<&str> {
 }
 
 #[test]
-fn an_empty_node_explains_its_wait_once() {
+fn empty_node_logs_reason_for_waiting_once() {
     type Change = fn(&mut Situation);
     let cases: [(Change, &str, bool); 9] = [
         (|_| {}, "no running member has data", true),
@@ -121,12 +122,12 @@ fn an_empty_node_explains_its_wait_once() {
             false,
         ),
     ];
-    for (change, words, suggests_removal) in cases {
+    for (change, expected_text, suggests_removal) in cases {
         let mut situation = wiped();
         change(&mut situation);
         let decision = situation.decide();
         let line = explanation(&decision.commands).unwrap_or_default();
-        assert!(line.contains(words), "{words}: {line}");
+        assert!(line.contains(expected_text), "{expected_text}: {line}");
         assert_eq!(line.contains("quoratectl remove"), suggests_removal, "{line}");
         assert_eq!(line.contains("empty database"), suggests_removal, "{line}");
         assert!(decision.journal.iter().any(|record| line.contains(&record.what)), "{:?}", decision.journal);

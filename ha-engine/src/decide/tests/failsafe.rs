@@ -1,4 +1,4 @@
-//! Failsafe mode: which primary continues without the store, and which nodes stay out of elections.
+//! Failsafe mode: when a primary continues without the store, and which nodes are excluded from elections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::types::exclusion::{Exclusion, FailsafeCall, Promise, Term};
 use crate::types::observation::{PeerAnswer, PeerStatus, PeerTarget, SlotObservation, TaskKind};
 use crate::types::severity::Severity;
 
-const GOES_ON: &str = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
+const CONTINUES: &str = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
 const STOPS: &str = "demoted self because DCS is not accessible and I was a leader";
 
 fn url(name: &str) -> String {
@@ -32,8 +32,8 @@ fn failsafe(mut situation: Situation) -> Situation {
     situation
 }
 
-/// The primary `a` without its store, with `map` as last loaded.
-fn lost(map: Option<Value>) -> Situation {
+/// Returns the primary `a` during a store outage. `map` is `/failsafe` as last loaded.
+fn primary_without_store(map: Option<Value>) -> Situation {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.store_lost = true;
     situation.state.failsafe.map = map;
@@ -47,7 +47,7 @@ fn extension(situation: &Situation) -> Extension {
     }
 }
 
-/// What `a` has promised.
+/// Returns the promise that `a` makes when it acknowledges a failsafe request from `name`.
 fn promised_to(situation: &Situation, name: &str, slots: &[(&str, u64)]) -> Option<Promise> {
     let mut exclusion = Exclusion::default();
     let call = FailsafeCall {
@@ -56,17 +56,17 @@ fn promised_to(situation: &Situation, name: &str, slots: &[(&str, u64)]) -> Opti
         api_url: url(name),
         slots: (!slots.is_empty()).then(|| slots.iter().map(|(name, lsn)| ((*name).to_owned(), Lsn(*lsn))).collect()),
     };
-    exclusion.answer(call, situation.cfg.ttl, situation.now).expect("it claims nothing");
+    exclusion.answer(call, situation.cfg.ttl, situation.now).expect("this node has no claim on the lock");
     exclusion.promise(situation.cfg.ttl, situation.now).cloned()
 }
 
 #[test]
-fn a_primary_goes_on_when_everybody_gives_their_word() {
-    let mut situation = lost(Some(map(&["a", "b", "c"])));
+fn primary_continues_when_all_members_acknowledge() {
+    let mut situation = primary_without_store(Some(map(&["a", "b", "c"])));
     let extension = extension(&situation);
     situation.word = Some(extension.clone());
     let decision = situation.decide();
-    assert_eq!(decision.message, GOES_ON);
+    assert_eq!(decision.message, CONTINUES);
     assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
     assert_eq!(decision.state.lock.lease, Some(extension.lease));
     assert_eq!(decision.state.failsafe.extension, Some(extension));
@@ -76,8 +76,8 @@ fn a_primary_goes_on_when_everybody_gives_their_word() {
 }
 
 #[test]
-fn a_primary_stops_when_somebody_does_not() {
-    let mut situation = lost(Some(map(&["a", "b", "c"])));
+fn primary_stops_unless_all_members_acknowledge() {
+    let mut situation = primary_without_store(Some(map(&["a", "b", "c"])));
     situation.state.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
     assert_eq!(decision.message, STOPS);
@@ -86,36 +86,38 @@ fn a_primary_stops_when_somebody_does_not() {
 }
 
 #[test]
-fn without_the_mode_or_a_usable_map_nobody_is_asked() {
+fn no_request_is_sent_without_failsafe_mode_or_valid_map() {
     for map in [None, Some(json!("text")), Some(json!([])), Some(map(&["b", "c"])), Some(json!({"a": url("a"), "b": 5}))] {
-        let mut situation = lost(map.clone());
+        let mut situation = primary_without_store(map.clone());
         situation.word = Some(extension(&situation));
         assert_eq!((situation.line().as_str(), situation.asked.len()), (STOPS, 0), "{map:?}");
     }
-    let mut situation = lost(Some(map(&["a", "b"])));
+    let mut situation = primary_without_store(Some(map(&["a", "b"])));
     situation.word = Some(extension(&situation));
     situation.cfg.failsafe_mode = false;
     assert_eq!((situation.line().as_str(), situation.asked.len()), (STOPS, 0));
 }
 
 #[test]
-fn who_is_alone_in_the_map_asks_nobody() {
-    let mut situation = lost(Some(map(&["a"])));
+fn sole_member_of_failsafe_map_continues_without_peers() {
+    let mut situation = primary_without_store(Some(map(&["a"])));
     situation.word = Some(extension(&situation));
-    assert_eq!(situation.line(), GOES_ON);
+    assert_eq!(situation.line(), CONTINUES);
     assert!(matches!(situation.asked.as_slice(), [Ask::Word(Appeal { targets, .. })] if targets.is_empty()));
 }
+/// Must hold: case 3
 #[test]
-fn hard_case_3_a_renewal_that_fails_asks_the_others() {
+fn failed_renewal_triggers_failsafe_check() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
     situation.renewal = Err(crate::types::observation::StoreFailed);
-    assert_eq!(situation.line(), GOES_ON);
+    assert_eq!(situation.line(), CONTINUES);
 }
 
+/// Must hold: case 2
 #[test]
-fn hard_case_2_a_renewal_that_is_refused_stops_the_primary_at_once_and_asks_nobody() {
+fn refused_renewal_stops_primary_without_failsafe_check() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
@@ -128,19 +130,20 @@ fn hard_case_2_a_renewal_that_is_refused_stops_the_primary_at_once_and_asks_nobo
 /// A promotion in progress counts as a primary in failsafe mode too.
 /// Must hold: X10
 #[test]
-fn x10_a_promotion_under_way_is_kept_by_the_word_of_all() {
+fn promotion_continues_when_all_members_acknowledge() {
     let mut situation = failsafe(Situation::replica().led_by("a")).busy(TaskKind::Promote { pre_promote_pending: false });
     situation.obs.server.role = Role::Promoted;
     situation.store_lost = true;
     situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
     let decision = situation.decide();
-    assert_eq!((decision.message.as_str(), deeds(&decision).len()), (GOES_ON, 0));
+    assert_eq!((decision.message.as_str(), deeds(&decision).len()), (CONTINUES, 0));
 }
 
+/// A write of `/failsafe` with an unknown outcome may have added a member.
 #[test]
-fn who_may_have_been_added_to_the_map_is_asked_too() {
-    let mut situation = lost(Some(map(&["a", "b"])));
+fn failsafe_check_includes_members_of_unconfirmed_write() {
+    let mut situation = primary_without_store(Some(map(&["a", "b"])));
     let unwritten = map(&["a", "b", "c"]).as_object().cloned().expect("an object");
     situation.state.failsafe = situation.state.failsafe.after_write(unwritten.clone(), false);
     situation.decide();
@@ -156,7 +159,7 @@ fn who_may_have_been_added_to_the_map_is_asked_too() {
 }
 
 #[test]
-fn a_leader_writes_everybody_with_a_url_into_the_map() {
+fn leader_writes_members_with_api_url_to_failsafe_map() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.view.members[2].record.api_url = None;
     let written = |situation: &mut Situation| {
@@ -166,24 +169,25 @@ fn a_leader_writes_everybody_with_a_url_into_the_map() {
     };
     let expected = map(&["a", "b"]).as_object().cloned().expect("an object");
     assert_eq!(written(&mut situation), [Command::WriteFailsafe(expected.clone())]);
-    // The leader itself belongs to it, published or not.
+    // The map includes the leader, even if it has no member key.
     situation.view.members.remove(0);
     assert_eq!(written(&mut situation), [Command::WriteFailsafe(expected)]);
     situation.renewal = Ok(dcs_core::Renewal::Lost);
-    assert_eq!(written(&mut situation), [], "only after a renewal");
+    assert_eq!(written(&mut situation), [], "the map is written only after a successful renewal");
     let mut busy = failsafe(Situation::primary().led_by("a")).busy(TaskKind::Restart);
-    assert_eq!(written(&mut busy).len(), 1, "also while a task runs");
-    assert_eq!(written(&mut Situation::primary().led_by("a")), [], "only with the mode");
+    assert_eq!(written(&mut busy).len(), 1, "the map is also written during a task");
+    assert_eq!(written(&mut Situation::primary().led_by("a")), [], "the map is written only in failsafe mode");
 }
 
 #[test]
-fn a_lease_from_the_store_ends_failsafe_mode() {
+fn successful_renewal_clears_failsafe_lease() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.state.failsafe.extension = Some(extension(&situation));
     assert_eq!(situation.decide().state.failsafe.extension, None);
 }
+/// Must hold: case 95
 #[test]
-fn hard_case_95_a_promotion_ends_what_was_remembered_of_failsafe_mode() {
+fn promotion_clears_failsafe_lease() {
     let mut situation = failsafe(Situation::replica().led_by("a"));
     situation.state.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
@@ -193,7 +197,7 @@ fn hard_case_95_a_promotion_ends_what_was_remembered_of_failsafe_mode() {
 
 /// Must hold: SAF4
 #[test]
-fn who_is_not_in_the_map_never_races() {
+fn node_outside_failsafe_map_does_not_take_lock() {
     let race = |map: Option<Value>| {
         let mut situation = failsafe(Situation::replica()).peer("b", standby_answer(900)).peer("c", standby_answer(900));
         situation.view.failsafe = map;
@@ -207,12 +211,12 @@ fn who_is_not_in_the_map_never_races() {
     let mut off = Situation::replica();
     off.view.failsafe = Some(map(&["b"]));
     off.decide();
-    assert!(off.asked.contains(&Ask::AcquireLock), "the map of a mode that is off");
+    assert!(off.asked.contains(&Ask::AcquireLock), "the map is ignored while failsafe mode is off");
 }
 
 /// Must hold: LIV6
 #[test]
-fn no_node_defers_to_the_priority_of_a_node_outside_the_failsafe_key() {
+fn priority_of_node_outside_failsafe_map_is_ignored() {
     for (listed, wins) in [(["a", "b"], false), (["a", "c"], true)] {
         let PeerAnswer::Status(mut status) = standby_answer(1000) else { unreachable!("a status") };
         status.tags.0.insert("failover_priority".to_owned(), 3.into());
@@ -224,7 +228,7 @@ fn no_node_defers_to_the_priority_of_a_node_outside_the_failsafe_key() {
 }
 
 #[test]
-fn whoever_is_in_the_map_is_asked_in_the_race_even_without_a_member_key() {
+fn election_polls_failsafe_members_without_member_key() {
     let mut situation = failsafe(Situation::replica()).peer("c", standby_answer(2000));
     situation.view.failsafe = Some(map(&["a", "b", "c"]));
     situation.view.members.truncate(1);
@@ -233,8 +237,9 @@ fn whoever_is_in_the_map_is_asked_in_the_race_even_without_a_member_key() {
     assert!(says(&decision, Severity::Info, "Wal position of c is ahead of my wal position"));
 }
 
+/// The new agent takes the lock only if no primary can still rely on a promise of the previous agent.
 #[test]
-fn an_agent_that_was_just_restarted_races_only_if_nobody_can_count_on_a_promise_of_it() {
+fn restarted_agent_waits_while_earlier_promise_may_be_valid() {
     let race = |change: fn(&mut Situation)| {
         let mut situation = failsafe(Situation::replica()).peer("b", standby_answer(900));
         situation.view.failsafe = Some(map(&["a", "b", "c"]));
@@ -243,18 +248,18 @@ fn an_agent_that_was_just_restarted_races_only_if_nobody_can_count_on_a_promise_
         situation.decide();
         situation.asked.contains(&Ask::AcquireLock)
     };
-    assert!(!race(|_| ()), "c may be a primary that nobody reaches");
+    assert!(!race(|_| ()), "c may be an unreachable primary");
     assert!(race(|situation| {
         situation.peers.insert("c".to_owned(), standby_answer(900));
     }));
     assert!(race(|situation| situation.now = situation.now + situation.cfg.ttl));
-    assert!(race(|situation| situation.view.failsafe = Some(map(&["a", "b"]))), "c would not go on without the store");
+    assert!(race(|situation| situation.view.failsafe = Some(map(&["a", "b"]))), "c is not in the map, so it stops without the store");
     assert!(race(|situation| situation.cfg.failsafe_mode = false));
 }
 
-/// `ttl` is 30 s, and `c` is silent.
+/// `ttl` is 30 s, and `c` does not respond.
 #[test]
-fn new_agent_waits_only_for_the_rest_of_a_recorded_promise() {
+fn restarted_agent_waits_only_until_recorded_promise_expires() {
     for (age_and_ttl, races) in
         [(None, true), (Some((30, 30)), true), (Some((29, 30)), false), (Some((29, 10)), false), (Some((40, 60)), false)]
     {
@@ -269,9 +274,9 @@ fn new_agent_waits_only_for_the_rest_of_a_recorded_promise() {
     }
 }
 
-/// On Kubernetes the member key disappears with the pod, soon after it shows the stop.
+/// On Kubernetes the member key disappears with the pod, soon after it shows that the server has stopped.
 #[test]
-fn restarted_agent_remembers_a_stop_that_it_saw_only_after_the_election() {
+fn restarted_agent_remembers_member_stop_seen_after_election() {
     for (state, has_stopped) in [("stopped", true), ("running", false)] {
         let mut situation = failsafe(Situation::replica()).peer("b", standby_answer(900));
         situation.view.failsafe = Some(map(&["a", "b", "c"]));
@@ -292,9 +297,9 @@ fn restarted_agent_remembers_a_stop_that_it_saw_only_after_the_election() {
     }
 }
 
-/// At a low `ttl` the election waits only briefly for the last leader, so one that is slow but running looks unreachable.
+/// At a low `ttl` the election waits only briefly for the last leader, so a slow but running leader appears unreachable.
 #[test]
-fn slow_leader_in_failsafe_mode_is_not_replaced_at_a_low_ttl() {
+fn slow_failsafe_leader_is_not_replaced_at_low_ttl() {
     let takes_the_lock = |change: fn(&mut Situation)| {
         let mut situation = Situation::replica().peer("b", standby_answer(900));
         let timings = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "synchronous_mode": true, "quorate": {"low_ttl": true}});
@@ -313,9 +318,10 @@ fn slow_leader_in_failsafe_mode_is_not_replaced_at_a_low_ttl() {
     assert!(!takes_the_lock(|situation| situation.obs.started_at = situation.now), "the previous agent may have made a promise");
 }
 
+/// The previous agent may have made a promise to `c`, which could then still be a primary.
 /// Must hold: X20
 #[test]
-fn a_named_candidate_whose_agent_was_just_restarted_does_not_lead_beside_whom_it_may_have_promised_to() {
+fn restarted_candidate_waits_for_possible_failsafe_primary() {
     let takes_the_lock = |leader: Option<&str>, answer: Option<PeerAnswer>| {
         let mut situation = failsafe(Situation::replica()).requested(leader, Some("a")).peer("b", standby_answer(900));
         situation.view.failsafe = Some(map(&["a", "b", "c"]));
@@ -326,15 +332,16 @@ fn a_named_candidate_whose_agent_was_just_restarted_does_not_lead_beside_whom_it
     };
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
-    assert!(!takes_the_lock(None, None), "c may be a primary that nobody reaches");
+    assert!(!takes_the_lock(None, None), "c may be an unreachable primary");
     assert!(takes_the_lock(None, Some(standby_answer(900))));
     assert!(takes_the_lock(Some("c"), None), "c had the lock and has stepped down");
-    assert!(!takes_the_lock(Some("c"), Some(primary)), "c has not heard of it");
+    assert!(!takes_the_lock(Some("c"), Some(primary)), "c has not seen the switchover request");
 }
 
+/// The switchover names no candidate. The agent polls the former leader if it may have made a promise to that leader.
 /// Must hold: X20
 #[test]
-fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may_have_promised_it_something() {
+fn restarted_agent_polls_former_leader_during_switchover() {
     let races = |just_started: bool, (role, state): (&str, &str), answer: Option<PeerAnswer>| {
         let mut situation = failsafe(Situation::replica()).requested(Some("c"), None).peer("b", standby_answer(900));
         situation.view.failsafe = Some(map(&["a", "b", "c"]));
@@ -351,17 +358,18 @@ fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
     let (leads, follows, stopped) = (("primary", "running"), ("replica", "running"), ("primary", "stopped"));
-    assert!(!races(true, leads, Some(primary.clone())), "c was cut off from the store before it heard of the switchover");
+    assert!(!races(true, leads, Some(primary.clone())), "c lost the store before it saw the switchover request");
     assert!(races(true, follows, Some(standby_answer(1000))), "c has stepped down, and is not ahead");
     assert!(races(true, follows, None), "c has stepped down, and is gone");
-    assert!(!races(false, leads, Some(primary.clone())), "c is listed as a primary and answers as one");
+    assert!(!races(false, leads, Some(primary.clone())), "c is listed as a primary and responds as one");
     assert!(races(false, follows, Some(standby_answer(1000))), "c has stepped down");
-    assert!(!races(true, stopped, Some(primary.clone())), "a restarted agent asks c although it is listed as stopped");
-    assert!(races(false, stopped, Some(primary)), "this agent knows that it has promised nothing");
+    assert!(!races(true, stopped, Some(primary.clone())), "a restarted agent polls c although c is listed as stopped");
+    assert!(races(false, stopped, Some(primary)), "this agent knows that it has made no promise");
 }
 
+/// Must hold: case 94
 #[test]
-fn hard_case_94_a_view_without_a_leader_is_completed_with_the_one_that_was_promised() {
+fn replica_follows_acknowledged_leader_after_lock_expires() {
     let mut situation = failsafe(Situation::replica());
     situation.obs.promise = promised_to(&situation, "b", &[]);
     let decision = situation.decide();
@@ -370,26 +378,26 @@ fn hard_case_94_a_view_without_a_leader_is_completed_with_the_one_that_was_promi
         Ask::RecoveryDiff(plan) => plan.upstream.clone(),
         _ => None,
     });
-    assert_eq!(followed.map(|upstream| upstream.host).as_deref(), Some("b.elsewhere"), "at the address that it told");
+    assert_eq!(followed.map(|upstream| upstream.host).as_deref(), Some("b.elsewhere"), "the address is the one in the failsafe request");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 
-    // Whether the mode is still on does not matter: the leader may not know of that.
+    // The promise also holds after failsafe mode is turned off, because the leader may not have seen that change.
     situation.cfg.failsafe_mode = false;
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
 #[test]
-fn a_leader_without_a_member_key_is_followed_by_what_it_told() {
+fn replica_follows_acknowledged_leader_without_member_key() {
     let mut situation = failsafe(Situation::replica());
     situation.view.members.retain(|member| member.name != "b");
     situation.obs.promise = promised_to(&situation, "b", &[]);
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
-/// The promise was made during the election.
+/// The lock request is never sent, and the node follows the leader that it has acknowledged.
 /// Must hold: X20
 #[test]
-fn x20_an_acquisition_that_was_not_sent_is_no_acquisition() {
+fn promise_during_election_prevents_lock_acquisition() {
     let mut situation = failsafe(Situation::replica());
     situation.promised = promised_to(&situation, "b", &[]);
     let decision = situation.decide();
@@ -405,7 +413,7 @@ fn x20_an_acquisition_that_was_not_sent_is_no_acquisition() {
 /// An abandoned lock request reached the store after all.
 /// Must hold: X20
 #[test]
-fn x20_a_lock_that_comes_after_the_promise_is_given_back() {
+fn lock_acquired_after_promise_is_released() {
     let mut situation = failsafe(Situation::replica().led_by("a"));
     situation.state.lock.lease = None;
     situation.obs.promise = promised_to(&situation, "b", &[]);
@@ -432,9 +440,10 @@ fn advanced(situation: &mut Situation) -> Vec<(String, Lsn)> {
         .unwrap_or_default()
 }
 
+/// Must hold: case 93
 #[test]
-fn hard_case_93_slots_advance_by_what_the_leader_and_the_members_told() {
-    // A replica, which hears from its leader.
+fn slots_advance_to_positions_from_failsafe_check() {
+    // A replica uses the positions in the leader's request.
     let mut replica = failsafe(Situation::replica().led_by("b"));
     replica.state.cluster.last_locked_view = Some(Arc::new(replica.view.clone()));
     replica.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
@@ -442,21 +451,22 @@ fn hard_case_93_slots_advance_by_what_the_leader_and_the_members_told() {
     replica.obs.promise = promised_to(&replica, "b", &[("b", 700), ("c", 600)]);
     assert_eq!(advanced(&mut replica), [("b".to_owned(), Lsn(700)), ("c".to_owned(), Lsn(600))]);
     replica.cfg.failsafe_mode = false;
-    assert_eq!(advanced(&mut replica), [], "without the mode nothing happens");
+    assert_eq!(advanced(&mut replica), [], "no slot advances while failsafe mode is off");
 
-    // The leader, which hears from a member that streams from another one.
-    let mut leader = lost(Some(map(&["a", "b", "c"])));
+    // The leader uses the position in the response of a cascading member.
+    let mut leader = primary_without_store(Some(map(&["a", "b", "c"])));
     let mut view = leader.view.clone();
     view.members[2].record.tags.0.insert("replicatefrom".to_owned(), "b".into());
     leader.state.cluster.last_locked_view = Some(Arc::new(view));
     leader.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
     let positions = BTreeMap::from([(MemberName::from("b"), Lsn(900)), (MemberName::from("c"), Lsn(800))]);
     leader.word = Some(Extension { positions, ..extension(&leader) });
-    assert_eq!(advanced(&mut leader), [("c".to_owned(), Lsn(800))], "b streams from here");
+    assert_eq!(advanced(&mut leader), [("c".to_owned(), Lsn(800))], "b streams from this node and advances its own slot");
 }
 
+/// Must hold: case 93
 #[test]
-fn hard_case_93_no_logical_slot_is_copied_while_a_promise_is_in_force() {
+fn logical_slots_are_not_copied_during_failsafe_promise() {
     let ls = json!({"type": "logical", "database": "postgres", "plugin": "pgoutput"});
     for (store_lost, promised) in [(false, false), (false, true), (true, true)] {
         let mut replica = failsafe(Situation::replica().led_by("b"));
@@ -474,7 +484,7 @@ fn hard_case_93_no_logical_slot_is_copied_while_a_promise_is_in_force() {
 }
 
 #[test]
-fn the_position_that_is_told_is_kept_up_to_date_without_the_store() {
+fn reported_wal_position_is_updated_during_store_outage() {
     let mut situation = failsafe(Situation::replica());
     situation.store_lost = true;
     situation.state.server.last_wal_lsn = Some(Lsn(1));
@@ -482,7 +492,7 @@ fn the_position_that_is_told_is_kept_up_to_date_without_the_store() {
 }
 
 #[test]
-fn a_refused_lock_is_still_refused() {
+fn lost_lock_race_makes_failsafe_replica_follow_winner() {
     let mut situation = failsafe(Situation::replica());
     situation.acquisition = Ok(Acquisition::Lost(Some(MemberName::from("b"))));
     assert_eq!(situation.line(), "following new leader after trying and failing to obtain lock");
@@ -493,11 +503,11 @@ proptest! {
 
     /// Must hold: X20
     #[test]
-    fn x20_whoever_has_given_its_word_takes_no_lock_and_promotes_nobody(dice in properties::dice(), seen in any::<bool>()) {
-        let mut situation = failsafe(properties::situation(&dice));
+    fn node_with_promise_neither_takes_lock_nor_promotes(choices in properties::dice(), seen in any::<bool>()) {
+        let mut situation = failsafe(properties::situation(&choices));
         situation.promised = promised_to(&situation, "b", &[]);
         situation.obs.promise = situation.promised.clone().filter(|_| seen);
-        // A request for the lock and a promise exclude each other; so do a promise and a lock that was seen.
+        // A lock request and a promise are mutually exclusive. An agent that has seen its own lock makes no promise either.
         prop_assume!(seen || situation.view.leader_name().is_none_or(|leader| leader != "a"));
         let decision = situation.decide();
         prop_assert!(!matches!(decision.task, Some(Task::Promote { .. })), "{}", decision.message);
@@ -510,10 +520,10 @@ proptest! {
     }
 }
 
-/// The leader runs in failsafe mode and never saw the request. It has not asked this node for a promise.
+/// The leader runs in failsafe mode and never saw the request. This node is not in `/failsafe`, so it has made no promise.
 /// Must hold: SAF1, X20
 #[test]
-fn a_request_does_not_let_a_node_outside_the_failsafe_key_promote_beside_the_leader() {
+fn request_does_not_promote_unlisted_node_beside_failsafe_leader() {
     let PeerAnswer::Status(status) = standby_answer(1000) else { unreachable!("a status") };
     let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
     for (leader, candidate, answer) in
@@ -526,9 +536,10 @@ fn a_request_does_not_let_a_node_outside_the_failsafe_key_promote_beside_the_lea
     }
 }
 
+/// A leader that has missed the change may still rely on failsafe mode.
 #[test]
-fn the_key_still_excludes_a_node_while_the_leader_may_have_missed_that_the_mode_is_off() {
-    // `lock_seen`: how many `ttl` after the change this node last saw the leader hold the lock.
+fn failsafe_map_applies_until_leader_sees_mode_is_off() {
+    // `lock_seen` is the time after the change at which this node last saw the leader hold the lock, in multiples of `ttl`.
     let races = |lock_seen: u32, answer: PeerAnswer| {
         let mut follower = failsafe(Situation::replica().led_by("b"));
         let ttl = follower.cfg.ttl;
@@ -544,12 +555,12 @@ fn the_key_still_excludes_a_node_while_the_leader_may_have_missed_that_the_mode_
         situation.asked.contains(&Ask::AcquireLock)
     };
     assert!(!races(1, PeerAnswer::Unreachable), "b may lead without the store");
-    assert!(races(1, standby_answer(900)), "b is no primary");
+    assert!(races(1, standby_answer(900)), "b is not a primary");
     assert!(races(2, PeerAnswer::Unreachable), "b has read the change");
 }
 
 #[test]
-fn a_standby_with_the_lock_writes_the_key_only_if_the_sync_key_names_it() {
+fn standby_with_lock_writes_failsafe_key_only_if_in_sync_key() {
     for (standby, writes) in [("a", true), ("c", false)] {
         let mut situation = Situation::replica().led_by("a");
         (situation.cfg.failsafe_mode, situation.cfg.synchronous_mode) = (true, crate::settings::SyncMode::On);

@@ -13,7 +13,7 @@ use crate::types::observation::Monitor;
 /// The default at `ttl: 30`.
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The leader's server was restarted in recovery, and has rejected every session for `hang_timeout`.
+/// Returns a leader whose server was restarted in recovery, and has rejected every session for `hang_timeout`.
 fn rejecting() -> Situation {
     let mut situation = Situation::replica().led_by("a").peer("b", standby_answer(1000));
     let since = situation.obs.cycle_started.saturating_sub(HANG_TIMEOUT);
@@ -60,7 +60,7 @@ fn ordinary_query_failures_cause_no_handover() {
     }
 }
 
-/// The primary has failed new sessions for `hang_timeout`. `b` and `c` are current, with these verdicts.
+/// Returns a primary on which new sessions have failed for `hang_timeout`. `b` and `c` have caught up, and have the given health levels.
 fn failing_logins(b: Level, c: Level) -> Situation {
     let mut situation = Situation::primary().led_by("a").peer("b", standby_answer(1000)).peer("c", standby_answer(1000));
     let (verdicts, now) = ([("b".into(), b), ("c".into(), c)].into(), situation.obs.cycle_started);
@@ -79,7 +79,7 @@ fn stored_request(situation: &mut Situation) -> Option<FailoverRequest> {
 }
 
 #[test]
-fn leader_that_fails_logins_requests_a_switchover_to_a_healthy_standby() {
+fn login_failures_request_switchover_to_healthy_standby() {
     let request =
         |candidate: Option<&str>| FailoverRequest { leader: Some("a".into()), candidate: candidate.map(Into::into), scheduled_at: None };
     for (b, c, expected) in [
@@ -92,8 +92,9 @@ fn leader_that_fails_logins_requests_a_switchover_to_a_healthy_standby() {
     }
 }
 
+/// No request is stored in maintenance mode, without a responding member, soon after a refused request, or once logins work again.
 #[test]
-fn failing_logins_cause_no_request_while_paused_or_soon_after_one() {
+fn switchover_for_login_failures_requires_all_conditions() {
     type Change = fn(&mut Situation);
     let cases: [(&str, Change); 4] = [
         ("logins work again", |s| s.state.fitness.health.fails_logins = false),

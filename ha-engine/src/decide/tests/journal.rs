@@ -18,21 +18,20 @@ fn record(decision: &Decision, rule: Rule) -> &Record {
 
 fn fact<'r>(record: &'r Record, name: &str) -> &'r str {
     let found = record.facts.iter().find(|fact| fact.name == name);
-    found.map_or_else(|| panic!("no {name}: {record:?}"), |fact| &fact.value)
+    found.map_or_else(|| panic!("no fact named {name}: {record:?}"), |fact| &fact.value)
 }
 
 fn reasons(record: &Record) -> Vec<(&str, &str)> {
     record.candidates.iter().map(|candidate| (candidate.member.as_str(), candidate.reason.as_str())).collect()
 }
 
-fn alive() -> PeerAnswer {
+fn primary_answer() -> PeerAnswer {
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     PeerAnswer::Status(PeerStatus { in_recovery: false, ..status })
 }
 
-/// Every reason for not taking the lock, and its rule.
 #[test]
-fn every_reason_to_stay_out_of_the_race_has_a_rule_of_its_own() {
+fn each_reason_for_not_taking_lock_has_own_rule() {
     let lagging = |mut situation: Situation| {
         situation.view.status.last_lsn = Lsn(100_000_000);
         situation
@@ -50,7 +49,7 @@ fn every_reason_to_stay_out_of_the_race_has_a_rule_of_its_own() {
         situation.own_timeline = None;
         situation
     };
-    let prior = |priority: i64| {
+    let with_priority = |priority: i64| {
         let PeerAnswer::Status(mut status) = standby_answer(1000) else { unreachable!("a status") };
         status.tags.0.insert("failover_priority".to_owned(), json!(priority));
         PeerAnswer::Status(status)
@@ -73,9 +72,9 @@ fn every_reason_to_stay_out_of_the_race_has_a_rule_of_its_own() {
         (of_unknown_timeline(Situation::replica()), Rule::RaceNoTimeline),
         (Situation::replica().history(&[(1, 800)]), Rule::RaceOldTimeline),
         (Situation::primary().history(&[(1, 800)]), Rule::RaceOldTimeline),
-        (Situation::replica().peer("b", alive()), Rule::RacePrimaryAlive),
+        (Situation::replica().peer("b", primary_answer()), Rule::RacePrimaryAlive),
         (Situation::replica().peer("b", standby_answer(1001)), Rule::RaceBehind),
-        (Situation::replica().peer("b", prior(2)), Rule::RacePriority),
+        (Situation::replica().peer("b", with_priority(2)), Rule::RacePriority),
         (lost(Situation::replica()), Rule::RaceLost),
         (Situation::replica().requested(None, Some("b")).peer("b", standby_answer(1)), Rule::RaceForCandidate),
         (Situation::replica().paused().requested(Some("b"), None), Rule::RaceNoCandidate),
@@ -85,13 +84,13 @@ fn every_reason_to_stay_out_of_the_race_has_a_rule_of_its_own() {
         let check_timeline = matches!(rule, Rule::RaceNoTimeline | Rule::RaceOldTimeline);
         situation.cfg.check_timeline |= check_timeline;
         let decision = situation.decide();
-        let told = record(&decision, rule);
-        assert!(!told.what.is_empty() && !decision.journal.iter().any(|record| record.rule == Rule::RaceWon), "{rule:?}");
+        let recorded = record(&decision, rule);
+        assert!(!recorded.what.is_empty() && !decision.journal.iter().any(|record| record.rule == Rule::RaceWon), "{rule:?}");
     }
 }
 
 #[test]
-fn the_winner_tells_of_every_other_candidate_why_it_did_not_stand_in_the_way() {
+fn winner_records_why_each_other_candidate_lost() {
     let decision = Situation::replica().peer("c", standby_answer(900)).decide();
     let won = record(&decision, Rule::RaceWon);
     assert_eq!(reasons(won), [("b", "did not answer"), ("c", "is behind this node")]);
@@ -101,7 +100,7 @@ fn the_winner_tells_of_every_other_candidate_why_it_did_not_stand_in_the_way() {
 }
 
 #[test]
-fn the_loser_tells_who_was_ahead_and_by_what() {
+fn loser_records_which_member_is_ahead() {
     let decision = Situation::replica().peer("b", standby_answer(1001)).peer("c", standby_answer(1000)).decide();
     let behind = record(&decision, Rule::RaceBehind);
     assert_eq!(behind.what, "this node does not take the free leader lock: b has more WAL");
@@ -109,21 +108,21 @@ fn the_loser_tells_who_was_ahead_and_by_what() {
 }
 
 #[test]
-fn a_replica_that_lags_tells_by_how_much_and_what_is_allowed() {
+fn lagging_replica_records_its_lag_and_the_limit() {
     let mut situation = Situation::replica();
     situation.view.status.last_lsn = Lsn(1000 + 1_048_577);
     let decision = situation.decide();
     let lag = record(&decision, Rule::RaceLag);
     assert_eq!((fact(lag, "behind_bytes"), fact(lag, "maximum_lag_on_failover")), ("1048577", "1048576"));
-    assert_eq!(lag.facts.iter().filter(|fact| fact.name == "my_position").count(), 1, "told once");
+    assert_eq!(lag.facts.iter().filter(|fact| fact.name == "my_position").count(), 1, "the position is recorded once");
 }
 
 #[test]
-fn the_loss_of_a_leader_is_told_by_those_who_stay() {
+fn replica_records_loss_and_change_of_leader() {
     let mut situation = Situation::replica().led_by("b");
     assert_eq!(record(&situation.decide(), Rule::LockHeld).what, "b holds the leader lock");
     situation.state = situation.decide().state;
-    assert!(situation.decide().journal.is_empty(), "nothing new: {:?}", situation.decide().journal);
+    assert!(situation.decide().journal.is_empty(), "an unchanged leader is not recorded again: {:?}", situation.decide().journal);
 
     situation.view.leader = None;
     let free = situation.decide();
@@ -136,7 +135,7 @@ fn the_loss_of_a_leader_is_told_by_those_who_stay() {
 }
 
 #[test]
-fn every_demotion_tells_its_cause() {
+fn every_demotion_records_its_cause() {
     let renewing = |mut situation: Situation, renewal| {
         situation.renewal = renewal;
         situation
@@ -165,7 +164,7 @@ fn every_demotion_tells_its_cause() {
 }
 
 #[test]
-fn a_refused_request_tells_of_every_candidate_why_it_cannot_take_over() {
+fn refused_request_records_reason_for_each_candidate() {
     let mut situation = Situation::primary().led_by("a").requested(Some("a"), None).peer("c", standby_answer(1000));
     situation.view.status.last_lsn = Lsn(50_000_000);
     let decision = situation.decide();
@@ -174,7 +173,7 @@ fn a_refused_request_tells_of_every_candidate_why_it_cannot_take_over() {
 }
 
 #[test]
-fn a_rewind_tells_where_the_histories_parted_and_how_much_is_given_up() {
+fn rewind_records_divergence_point_and_discarded_bytes() {
     let line = |timeline, lsn| HistoryLine { timeline, lsn: Lsn(lsn), reason: String::new(), timestamp: None, new_leader: None };
     let mut situation = Situation::stopped(Role::Demoted).led_by("b").control_state("shut down");
     situation.state.repair.rewind = RewindState::Check;
@@ -197,8 +196,9 @@ fn a_rewind_tells_where_the_histories_parted_and_how_much_is_given_up() {
     record(&situation.decide(), Rule::Rebuild);
 }
 
+/// The lock counts as released if the leader has published a new position just before the lock became free.
 #[test]
-fn a_vacancy_is_a_release_if_the_leader_has_just_published_its_position() {
+fn free_lock_is_recorded_as_released_after_fresh_position() {
     for (advance, is_recent, expected) in [(1, true, true), (0, true, false), (1, false, false)] {
         let mut situation = Situation::replica().led_by("b");
         situation.state.cluster.last_locked_view = Some(std::sync::Arc::new(situation.view.clone()));
@@ -214,7 +214,7 @@ fn a_vacancy_is_a_release_if_the_leader_has_just_published_its_position() {
 }
 
 #[test]
-fn an_idle_node_has_nothing_to_tell() {
+fn idle_node_writes_no_journal_record() {
     for mut situation in [Situation::primary().led_by("a"), Situation::replica().led_by("b")] {
         situation.state.cluster.last_locked_view = Some(std::sync::Arc::new(situation.view.clone()));
         situation.state.repair.rewind = RewindState::NotNeed;

@@ -12,7 +12,7 @@ use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor,
 use crate::types::severity::Severity;
 
 #[test]
-fn a_leader_with_nothing_to_do_says_so_and_publishes_its_status() {
+fn idle_leader_reports_no_action_and_publishes_status() {
     let mut situation = Situation::primary().led_by("a");
     situation.state.repair.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
@@ -22,7 +22,7 @@ fn a_leader_with_nothing_to_do_says_so_and_publishes_its_status() {
 
 /// Must hold: P14-2
 #[test]
-fn the_slots_of_all_members_are_made_by_the_leader() {
+fn leader_creates_slots_for_all_members() {
     let decision = Situation::primary().led_by("a").decide();
     let plan = decision.commands.iter().find_map(|command| match command {
         Command::MaintainSlots(plan) => Some(plan.create.clone()),
@@ -32,7 +32,7 @@ fn the_slots_of_all_members_are_made_by_the_leader() {
 }
 
 #[test]
-fn a_primary_whose_renewal_is_refused_stops_at_once() {
+fn refused_renewal_stops_primary_immediately() {
     let mut situation = Situation::primary().led_by("a");
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -42,7 +42,7 @@ fn a_primary_whose_renewal_is_refused_stops_at_once() {
 }
 
 #[test]
-fn a_standby_whose_renewal_is_refused_does_not_promote() {
+fn refused_renewal_prevents_promotion_of_standby() {
     let mut situation = Situation::replica().led_by("a");
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -50,9 +50,9 @@ fn a_standby_whose_renewal_is_refused_does_not_promote() {
     assert_eq!(decision.task, None);
 }
 
-/// Must hold: P5-1
+/// Must hold: P5-1, case 36
 #[test]
-fn hard_case_36_a_primary_that_is_too_busy_to_answer_goes_by_its_lock() {
+fn unresponsive_primary_keeps_role_only_while_lock_is_renewed() {
     let busy = || {
         let mut situation = Situation::primary().led_by("a");
         situation.obs.server.monitor = Monitor::Failed;
@@ -64,26 +64,26 @@ fn hard_case_36_a_primary_that_is_too_busy_to_answer_goes_by_its_lock() {
     let mut lost = busy();
     lost.renewal = Ok(Renewal::Lost);
     assert!(deeds(&lost.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
-    let mut alone = busy();
-    alone.store_lost = true;
-    assert!(deeds(&alone.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
+    let mut without_store = busy();
+    without_store.store_lost = true;
+    assert!(deeds(&without_store.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: case 53
 #[test]
-fn a_standby_that_holds_the_lock_is_promoted() {
+fn standby_holding_lock_is_promoted() {
     let mut situation = Situation::replica().led_by("a");
-    // It has led before, and finished the checkpoint of that promotion.
+    // The node has led before, and finished the checkpoint after that promotion.
     situation.state.repair.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
     assert_eq!(decision.message, "promoted self to leader because I had the session lock");
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert_eq!(decision.state.server.critical, Critical::Pending);
-    assert_eq!(decision.state.repair.rewind, RewindState::Initial, "nobody may rewind from here yet");
+    assert_eq!(decision.state.repair.rewind, RewindState::Initial, "no member may rewind from this node yet");
 }
 
 #[test]
-fn a_promotion_that_was_accepted_is_not_asked_for_again() {
+fn accepted_promotion_is_not_requested_again() {
     let mut situation = Situation::replica().led_by("a");
     situation.obs.server.role = Role::Promoted;
     assert_eq!(situation.decide().task, None);
@@ -91,7 +91,7 @@ fn a_promotion_that_was_accepted_is_not_asked_for_again() {
 
 /// Must hold: case 29, P8-1
 #[test]
-fn a_failed_pre_promote_script_gives_the_lock_back() {
+fn failed_pre_promote_script_releases_lock() {
     let mut situation = Situation::replica().led_by("a");
     situation.state.server.critical = Critical::Done(false);
     let decision = situation.decide();
@@ -101,7 +101,7 @@ fn a_failed_pre_promote_script_gives_the_lock_back() {
 }
 
 #[test]
-fn a_store_error_during_renewal_demotes_like_a_store_error_during_load() {
+fn store_error_during_renewal_demotes_primary() {
     let mut situation = Situation::primary().led_by("a");
     situation.renewal = Err(StoreFailed);
     let decision = situation.decide();
@@ -111,7 +111,7 @@ fn a_store_error_during_renewal_demotes_like_a_store_error_during_load() {
 
 /// Must hold: case 11
 #[test]
-fn a_leader_writes_the_system_identifier_that_the_store_has_lost() {
+fn leader_restores_missing_initialize_key() {
     let mut situation = Situation::primary().led_by("a");
     situation.view.initialize = None;
     let decision = situation.decide();
@@ -123,7 +123,7 @@ fn a_leader_writes_the_system_identifier_that_the_store_has_lost() {
 
 /// Must hold: case 12
 #[test]
-fn a_leader_writes_the_configuration_that_the_store_has_lost() {
+fn leader_restores_missing_config_key() {
     let mut situation = Situation::primary().led_by("a");
     situation.view.config = None;
     let decision = situation.decide();
@@ -131,9 +131,10 @@ fn a_leader_writes_the_configuration_that_the_store_has_lost() {
     assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::MaintainSlots(_))), "a wiped store drops no slot");
 }
 
+/// Other members need this checkpoint before they can rewind from the leader.
 /// Must hold: P8-3
 #[test]
-fn after_a_promotion_the_leader_makes_itself_fit_to_rewind_from() {
+fn leader_runs_one_checkpoint_after_promotion() {
     let mut situation = Situation::primary().led_by("a");
     assert!(deeds(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
     situation.state.repair.rewind = RewindState::Checkpoint;
@@ -141,15 +142,16 @@ fn after_a_promotion_the_leader_makes_itself_fit_to_rewind_from() {
 }
 
 #[test]
-fn the_history_is_asked_for_when_the_store_does_not_have_the_timeline() {
+fn history_file_is_read_when_store_lacks_timeline() {
     let mut situation = Situation::primary().led_by("a");
     situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
     situation.decide();
     assert!(situation.asked.contains(&Ask::HistoryFile(Timeline(2))));
 }
 
+/// The `/history` key was left behind by an abandoned cluster.
 #[test]
-fn the_history_of_an_abandoned_cluster_is_emptied_on_the_first_timeline() {
+fn leader_on_first_timeline_clears_stale_history() {
     let mut fresh = Situation::primary().led_by("a").history(&[(1, 800)]);
     fresh.cfg.check_timeline = false;
     let written = |decision: &crate::decide::state::action::Decision| {
@@ -160,13 +162,13 @@ fn the_history_of_an_abandoned_cluster_is_emptied_on_the_first_timeline() {
     };
     assert_eq!(written(&fresh.decide()), Some(json!([])));
     let mut kept = Situation::primary().led_by("a");
-    assert_eq!(written(&kept.decide()), None, "an empty one stays");
+    assert_eq!(written(&kept.decide()), None, "an empty history is not rewritten");
     kept.view.history = None;
-    assert_eq!(written(&kept.decide()), None, "and so does none");
+    assert_eq!(written(&kept.decide()), None, "a missing history is not created");
 }
 
 #[test]
-fn a_leader_steps_down_for_a_healthy_candidate() {
+fn leader_steps_down_for_healthy_candidate() {
     let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
     let decision = situation.decide();
     assert_eq!(decision.message, "switchover: demoting myself");
@@ -174,7 +176,7 @@ fn a_leader_steps_down_for_a_healthy_candidate() {
 }
 
 #[test]
-fn it_stays_if_the_candidate_is_not_healthy_and_clears_the_request() {
+fn leader_rejects_and_clears_switchover_to_unhealthy_candidate() {
     let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b"));
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
@@ -183,7 +185,7 @@ fn it_stays_if_the_candidate_is_not_healthy_and_clears_the_request() {
 }
 
 #[test]
-fn a_candidate_that_lags_too_much_is_not_healthy() {
+fn leader_rejects_candidate_that_exceeds_lag_limit() {
     let mut situation = Situation::primary().led_by("a").requested(None, Some("b")).peer("b", standby_answer(10));
     situation.cfg.maximum_lag_on_failover = 100;
     let decision = situation.decide();
@@ -194,7 +196,7 @@ fn a_candidate_that_lags_too_much_is_not_healthy() {
 
 /// Must hold: X2
 #[test]
-fn x2_a_candidate_on_an_abandoned_timeline_counts_only_up_to_the_switch() {
+fn candidate_on_abandoned_timeline_counts_up_to_switch_point() {
     let case = |lag| {
         let PeerAnswer::Status(status) = standby_answer(5000) else { unreachable!("a status") };
         let abandoned = PeerAnswer::Status(PeerStatus { timeline: Some(Timeline(1)), ..status });
@@ -208,14 +210,15 @@ fn x2_a_candidate_on_an_abandoned_timeline_counts_only_up_to_the_switch() {
 }
 
 #[test]
-fn a_request_for_another_leader_is_refused() {
+fn switchover_naming_another_leader_is_refused() {
     let decision = Situation::primary().led_by("a").requested(Some("c"), None).decide();
     assert!(says(&decision, Severity::Warning, "switchover: leader name does not match: c != a"));
     assert_eq!(decision.task, None);
 }
 
+/// Must hold: case 86
 #[test]
-fn hard_case_86_m4_a_request_for_the_leader_itself_is_refused() {
+fn failover_to_current_leader_is_refused() {
     let decision = Situation::primary().led_by("a").requested(None, Some("a")).decide();
     assert!(says(&decision, Severity::Warning, "manual failover: I am already the leader, no need to failover"));
 }
@@ -232,7 +235,7 @@ fn scheduled(seconds: i64) -> Situation {
 
 /// Must hold: X15
 #[test]
-fn a_scheduled_switchover_waits_by_a_timer_and_not_by_sleeping() {
+fn scheduled_switchover_waits_on_timer_without_blocking() {
     let decision = scheduled(100).decide();
     assert!(says(&decision, Severity::Info, "Awaiting switchover at"));
     assert_eq!(decision.wake_at, None);
@@ -247,7 +250,7 @@ fn a_scheduled_switchover_waits_by_a_timer_and_not_by_sleeping() {
 
 /// Must hold: X10
 #[test]
-fn x10_a_promotion_under_way_stops_when_the_renewal_is_refused() {
+fn refused_renewal_stops_promotion_in_progress() {
     let mut situation = Situation::replica().led_by("a");
     situation.obs.server.role = Role::Promoted;
     situation.renewal = Ok(Renewal::Lost);
@@ -256,7 +259,7 @@ fn x10_a_promotion_under_way_stops_when_the_renewal_is_refused() {
 
 /// Must hold: case 29
 #[test]
-fn the_verdict_of_a_script_for_a_lost_lock_does_not_count_for_the_next_one() {
+fn pre_promote_result_is_discarded_when_lock_is_lost() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.server.critical = Critical::Done(false);
     assert_eq!(situation.decide().state.server.critical, Critical::Idle);
@@ -264,7 +267,7 @@ fn the_verdict_of_a_script_for_a_lost_lock_does_not_count_for_the_next_one() {
 
 /// Must hold: X21
 #[test]
-fn a_delayed_lock_request_does_not_promote_if_another_node_led_meanwhile() {
+fn delayed_lock_request_does_not_promote_after_another_leader() {
     let promotes = |change: fn(&mut ClusterView)| {
         let (mut situation, mut view) = (Situation::replica(), Situation::replica().led_by("a").view);
         change(&mut view);
@@ -281,9 +284,10 @@ fn a_delayed_lock_request_does_not_promote_if_another_node_led_meanwhile() {
     assert!(!promotes(|view| view.failsafe = Some(json!({"b": "http://b.example:8008/patroni"}))));
 }
 
+/// The cluster is still on its first timeline.
 /// Must hold: SAF5
 #[test]
-fn an_inherited_lock_promotes_no_lagging_standby_on_the_first_timeline() {
+fn inherited_lock_does_not_promote_lagging_standby() {
     for (last_lsn, promotes) in [(2000, true), (1 << 30, false)] {
         let mut situation = Situation::replica().led_by("a");
         (situation.state.lock.is_verified, situation.view.status.last_lsn) = (false, Lsn(last_lsn));
@@ -293,7 +297,7 @@ fn an_inherited_lock_promotes_no_lagging_standby_on_the_first_timeline() {
 
 /// Must hold: SAF17
 #[test]
-fn leader_that_resumes_after_its_lease_leaves_the_request_alone() {
+fn leader_resuming_after_lease_expiry_does_not_clear_request() {
     for (seconds_suspended, clears) in [(0, true), (30, false)] {
         let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b"));
         situation.now = situation.now + std::time::Duration::from_secs(seconds_suspended);

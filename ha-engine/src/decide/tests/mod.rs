@@ -54,14 +54,14 @@ use crate::types::sync_sample::{SyncSample, SyncWord};
 
 const SYSTEM_ID: &str = "7000000000000000001";
 
-/// The inputs of one decision: the observation, and the answers to its requests.
+/// The inputs of one decision: the observation, and the responses to the decision's requests.
 pub(super) struct Situation {
     pub(super) obs: Observation,
     pub(super) view: ClusterView,
     pub(super) store_lost: bool,
     pub(super) cfg: GlobalConfig,
     pub(super) state: State,
-    /// Its observation is replaced by `obs`.
+    /// The engine's input. `decide` replaces its observation with `obs`.
     pub(super) input: Input,
     pub(super) wall: jiff::Timestamp,
     pub(super) now: Moment,
@@ -70,27 +70,27 @@ pub(super) struct Situation {
     pub(super) peers: BTreeMap<String, PeerAnswer>,
     pub(super) standings: BTreeMap<&'static str, Standing>,
     pub(super) control: Option<ControlData>,
-    /// What this node has promised by the time it asks for the lock.
+    /// The failsafe promise that this node has made by the time it requests the lock.
     pub(super) promised: Option<Promise>,
     /// The result of a failsafe request.
     pub(super) word: Option<Extension>,
     pub(super) divergence: Option<DivergenceFacts>,
-    /// The leader's position, if it answers.
+    /// The leader's position, or `None` if the leader does not respond.
     pub(super) leader_position: Option<(Timeline, Lsn)>,
     pub(super) recovery_diff: RecoveryDiff,
     pub(super) own_timeline: Option<Timeline>,
     pub(super) written: bool,
-    /// History files, by the question for them.
+    /// The timeline history files, as pairs of request and response.
     pub(super) files: Vec<(Ask, Answer)>,
     /// Whether `synchronous_standby_names` can be changed.
     pub(super) names_settable: bool,
-    /// Whether the watchdog can be armed, or need not be.
+    /// Whether the watchdog can be armed, or is not required.
     pub(super) watchdog_works: bool,
-    /// Whether a write of `/sync` that is not applied may still arrive.
+    /// Whether a failed write of `/sync` has an unknown outcome, and so may still be applied.
     pub(super) unknown: bool,
-    /// What a load within the cycle finds, if something else.
+    /// The view that a reload within the cycle returns, if it differs from `view`.
     pub(super) reloaded: Option<ClusterView>,
-    /// Every question that was asked.
+    /// Every request that the decisions have made so far.
     pub(super) asked: Vec<Ask>,
 }
 
@@ -99,8 +99,8 @@ fn lease() -> LeaderLease {
 }
 
 pub(in crate::decide) fn global(document: Value) -> GlobalConfig {
-    let Value::Object(document) = document else { panic!("a document is an object") };
-    GlobalConfig::from_document(&document).expect("a usable document").0
+    let Value::Object(document) = document else { panic!("the document must be a JSON object") };
+    GlobalConfig::from_document(&document).expect("the document is valid").0
 }
 
 pub(crate) fn member(name: &str) -> Member {
@@ -132,7 +132,7 @@ pub(super) fn standby_answer(position: u64) -> PeerAnswer {
 }
 
 impl Situation {
-    /// Node `a` of `a`, `b` and `c`, PostgreSQL up as `monitor` says. The lock is free.
+    /// Returns node `a` in a cluster of `a`, `b` and `c`. Its server is running and reports `monitor`. The lock is free.
     fn with(role: Role, monitor: Monitor) -> Self {
         let server = ServerObservation {
             state: ServerState::Running,
@@ -220,7 +220,7 @@ impl Situation {
         Self::with(Role::Replica, Monitor::Standby(standby))
     }
 
-    /// PostgreSQL is down; what it was before.
+    /// Returns a node whose server is down. `role` is the server's last role.
     pub(super) fn stopped(role: Role) -> Self {
         let mut situation = Self::with(role, Monitor::NotAsked);
         situation.obs.server.postmaster = Postmaster::None;
@@ -242,7 +242,7 @@ impl Situation {
         self
     }
 
-    /// This node has already tried to fetch the WAL of the others.
+    /// Records that this node has already tried to fetch WAL from the other members.
     pub(super) fn after_fetch(mut self) -> Self {
         self.state.replication.fetch = Fetch::Ended;
         self
@@ -309,14 +309,14 @@ impl Situation {
         self
     }
 
-    /// The sample once `text` is in effect: every named standby is synchronous.
+    /// Returns the sample once `synchronous_standby_names` is `text`: every named standby is synchronous.
     fn sample_with(&self, text: &str) -> Option<SyncSample> {
-        let names = StandbyNames::parse(text).expect("usable");
-        let word = if names.kind == Kind::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
+        let names = StandbyNames::parse(text).expect("the standby names are valid");
+        let sync_state = if names.kind == Kind::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
         let mut sample = self.obs.synchronous.clone()?;
         sample.names = text.to_owned();
         for sender in &mut sample.walsenders {
-            sender.sync = if names.names.contains(&sender.application_name) { word } else { SyncWord::Async };
+            sender.sync = if names.names.contains(&sender.application_name) { sync_state } else { SyncWord::Async };
         }
         Some(sample)
     }
@@ -361,7 +361,7 @@ impl Situation {
         }
     }
 
-    /// Decides, answering every question on the way.
+    /// Runs one decision, and responds to each of its requests.
     pub(super) fn decide(&mut self) -> Decision {
         self.obs.view = if self.store_lost { Err(StoreFailed) } else { Ok(Arc::new(self.view.clone())) };
         self.input.obs = self.obs.clone();
@@ -371,11 +371,11 @@ impl Situation {
             let step = || step(&self.input, &self.cfg, &self.state, now, &answers);
             match step() {
                 Ok(decision) => {
-                    assert_eq!(format!("{:?}", step()), format!("{:?}", Ok::<_, ()>(&decision)), "the same arguments give the same step");
+                    assert_eq!(format!("{:?}", step()), format!("{:?}", Ok::<_, ()>(&decision)), "`step` must be deterministic");
                     return decision;
                 }
                 Err(asks) => {
-                    assert!(!asks.is_empty(), "an empty list of questions would never end");
+                    assert!(!asks.is_empty(), "a step without a decision must make a request");
                     for ask in asks {
                         self.asked.push(ask.clone());
                         let answer = self.answer(&ask);
@@ -384,10 +384,10 @@ impl Situation {
                 }
             }
         }
-        panic!("the decision keeps asking: {:?}", self.asked);
+        panic!("the decision does not stop making requests: {:?}", self.asked);
     }
 
-    /// Decides. If that reserves a skipped timeline number, stores the reservation and decides again.
+    /// Runs one decision. If it reserves a timeline ID and postpones the promotion, stores the reservation and decides again.
     pub(super) fn decide_after_reservation(&mut self) -> Decision {
         let decision = self.decide();
         let Some(Command::WriteHistory(value)) = decision.commands.iter().find(|command| matches!(command, Command::WriteHistory(_)))
@@ -398,7 +398,7 @@ impl Situation {
             let expected = super::election::history::published(&self.view).max(self.own_timeline.unwrap_or(Timeline(1)));
             assert!(
                 matches!(task, super::state::action::Task::Promote { taken } if taken.unwrap_or(expected) == expected),
-                "a promotion that skips a number waits for the reservation: {task:?}"
+                "a promotion that skips a timeline ID must wait for the reservation: {task:?}"
             );
             return decision;
         }
@@ -407,13 +407,13 @@ impl Situation {
         self.decide()
     }
 
-    /// Decides, and returns the status line.
+    /// Runs one decision, and returns its status line.
     pub(super) fn line(&mut self) -> String {
         self.decide().message
     }
 }
 
-/// The effects that change something: no log lines, no publishing.
+/// Returns the decision's commands, except for log lines and the publication of the member key and `/status`.
 pub(super) fn deeds(decision: &Decision) -> Vec<&Command> {
     decision
         .commands
@@ -422,6 +422,7 @@ pub(super) fn deeds(decision: &Decision) -> Vec<&Command> {
         .collect()
 }
 
+/// Whether the decision logs a line at `severity` that contains `text`.
 pub(super) fn says(decision: &Decision, severity: Severity, text: &str) -> bool {
     decision.commands.iter().any(|command| matches!(command, Command::Log(level, line) if *level == severity && line.contains(text)))
 }

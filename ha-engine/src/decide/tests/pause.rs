@@ -12,7 +12,7 @@ use crate::types::server::{DivergenceFacts, RecoveryDiff};
 
 /// Must hold: SAF18
 #[test]
-fn a_paused_primary_goes_on_when_its_renewal_is_refused() {
+fn paused_primary_keeps_running_after_refused_renewal() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -21,43 +21,44 @@ fn a_paused_primary_goes_on_when_its_renewal_is_refused() {
 }
 
 #[test]
-fn a_holder_that_is_not_primary_gives_the_lock_back() {
+fn paused_standby_holding_lock_releases_it() {
     let decision = Situation::replica().led_by("a").paused().decide();
     assert_eq!(decision.message, "removed leader lock because postgres is not running as primary");
 }
 
 #[test]
-fn a_paused_primary_without_the_lock_goes_on() {
+fn paused_primary_keeps_running_without_lock() {
     let mut situation = Situation::primary().led_by("b").paused();
     assert_eq!(situation.line(), "continue to run as primary without lock");
 }
 
 /// Must hold: SAF18
 #[test]
-fn no_replica_promotes_itself() {
+fn paused_replica_does_not_take_free_lock() {
     let mut situation = Situation::replica().paused();
     assert_eq!(situation.line(), "no action. I am (a)");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
 #[test]
-fn in_pause_the_candidate_of_a_request_is_promoted() {
+fn requested_candidate_is_promoted_while_paused() {
     let mut situation = Situation::replica().paused().requested(None, Some("a")).peer("b", standby_answer(9000));
     assert!(matches!(situation.decide().task, Some(Task::Promote { .. })));
 }
 
 /// Must hold: case 49
 #[test]
-fn a_primary_with_the_right_identity_takes_the_free_lock() {
+fn paused_primary_takes_free_lock_only_with_matching_system_id() {
     assert_eq!(Situation::primary().paused().line(), "acquired session lock as a leader");
     let mut foreign = Situation::primary().paused();
     foreign.obs.server.system_id = SystemId::parse("7999999999999999999");
     assert_eq!(foreign.line(), "continue to run as primary without lock");
 }
 
+/// The primary has missed a failover in an asynchronous cluster.
 /// Must hold: X21
 #[test]
-fn an_asynchronous_primary_that_has_missed_a_failover_takes_the_lock_only_on_request() {
+fn outdated_paused_primary_takes_lock_only_on_request() {
     let takes_the_lock = |change: fn(Situation) -> Situation| {
         let mut situation = change(Situation::primary().paused().history(&[(1, 900)]));
         situation.decide();
@@ -65,7 +66,7 @@ fn an_asynchronous_primary_that_has_missed_a_failover_takes_the_lock_only_on_req
     };
     assert!(!takes_the_lock(|situation| situation));
     assert!(takes_the_lock(|situation| situation.requested(None, Some("a"))));
-    assert!(!takes_the_lock(|situation| situation.requested(Some("b"), Some("a"))), "a switchover discards no commit");
+    assert!(!takes_the_lock(|situation| situation.requested(Some("b"), Some("a"))), "a switchover must not discard commits");
     let after_pg_upgrade = |mut situation: Situation| {
         situation.view.history.iter_mut().flat_map(|history| &mut history.lines).for_each(|line| line.new_leader = Some("a".to_owned()));
         situation
@@ -80,7 +81,7 @@ fn an_asynchronous_primary_that_has_missed_a_failover_takes_the_lock_only_on_req
 
 /// Must hold: SAF18
 #[test]
-fn a_stopped_server_is_not_started() {
+fn stopped_server_is_not_started_while_paused() {
     let decision = Situation::stopped(Role::Primary).led_by("a").paused().decide();
     assert_eq!(decision.message, "removed leader lock because postgres is not running");
     let decision = Situation::stopped(Role::Replica).led_by("b").paused().decide();
@@ -89,8 +90,9 @@ fn a_stopped_server_is_not_started() {
     assert_eq!(decision.task, None);
 }
 
+/// Must hold: case 88
 #[test]
-fn hard_case_88_a_standby_that_was_stopped_in_pause_stays_down_when_the_lock_is_free() {
+fn stopped_standby_stays_down_with_free_lock_while_paused() {
     for nofailover in [false, true] {
         let mut situation = Situation::stopped(Role::Replica).paused().control_state("shut down in recovery");
         if nofailover {
@@ -102,17 +104,18 @@ fn hard_case_88_a_standby_that_was_stopped_in_pause_stays_down_when_the_lock_is_
     }
 }
 
-/// `b` was promoted by hand and `a` stopped by hand; then the pause ends.
+/// An operator promotes one node and stops the former primary. Then maintenance mode ends.
+/// Must hold: case 87
 #[test]
-fn hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound() {
+fn manually_promoted_node_leads_and_former_primary_is_rewound() {
     let mut promoted = Situation::primary().paused();
     let decision = promoted.decide();
     assert_eq!(decision.message, "acquired session lock as a leader");
-    // The pause ends. What it believed about a checkpoint of its own may be of an earlier time.
+    // Maintenance mode ends. The checkpoint that the agent remembers may belong to an earlier promotion.
     let mut leader = Situation::primary().led_by("a");
     leader.state = decision.state;
     leader.state.repair.rewind = RewindState::Checkpoint;
-    assert!(deeds(&leader.decide()).contains(&&Command::CheckpointAfterPromotion), "others need it to rewind from here");
+    assert!(deeds(&leader.decide()).contains(&&Command::CheckpointAfterPromotion), "a rewind from this node needs the checkpoint");
 
     let mut former = Situation::stopped(Role::Primary).led_by("b").control_state("shut down");
     former.obs.server.state = ServerState::Stopped;
@@ -131,7 +134,7 @@ fn hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound
 
 /// Must hold: case 49, SAF16
 #[test]
-fn foreign_data_does_not_end_the_agent_in_pause() {
+fn system_id_mismatch_does_not_exit_agent_while_paused() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
@@ -140,7 +143,7 @@ fn foreign_data_does_not_end_the_agent_in_pause() {
 }
 
 #[test]
-fn leaving_pause_forgets_what_was_known_about_divergence() {
+fn end_of_pause_resets_rewind_state() {
     let mut situation = Situation::primary().led_by("a");
     situation.state.cluster.was_paused = true;
     situation.state.repair.rewind = RewindState::Checkpoint;
@@ -150,33 +153,33 @@ fn leaving_pause_forgets_what_was_known_about_divergence() {
 }
 
 #[test]
-fn an_empty_data_directory_is_left_empty() {
+fn empty_data_directory_stays_empty_while_paused() {
     let mut situation = Situation::stopped(Role::Uninitialized).led_by("b").paused();
     situation.obs.server.data_dir = DataDir::Empty;
     assert_eq!(situation.line(), "running with empty data directory");
 }
 
 #[test]
-fn in_pause_only_the_named_candidate_moves() {
+fn paused_replica_ignores_request_for_another_candidate() {
     let mut situation = Situation::replica().paused().requested(None, Some("b")).peer("b", standby_answer(10));
     assert_eq!(situation.line(), "no action. I am (a)");
 }
 
 #[test]
-fn in_pause_a_request_for_a_candidate_that_is_gone_is_cleared_by_a_primary() {
+fn paused_primary_clears_request_for_absent_candidate() {
     let mut situation = Situation::primary().paused().requested(None, Some("gone"));
     assert_eq!(situation.line(), "acquired session lock as a leader", "the primary then takes the free lock");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, Some(_)) if request.is_empty())));
 }
 
 #[test]
-fn in_pause_a_switchover_without_candidate_moves_nobody() {
+fn paused_replica_ignores_switchover_without_candidate() {
     let mut situation = Situation::replica().paused().requested(Some("b"), None);
     assert_eq!(situation.line(), "no action. I am (a)");
 }
 
 #[test]
-fn in_pause_a_leader_refuses_a_switchover_without_candidate() {
+fn paused_leader_refuses_switchover_without_candidate() {
     let decision = Situation::primary().led_by("a").paused().requested(Some("a"), None).decide();
     assert!(super::says(
         &decision,
@@ -187,13 +190,14 @@ fn in_pause_a_leader_refuses_a_switchover_without_candidate() {
 }
 
 #[test]
-fn in_pause_a_holder_that_is_not_primary_looks_at_no_request() {
+fn paused_candidate_holding_lock_waits_for_its_promotion() {
     let mut situation = Situation::replica().led_by("a").paused().requested(None, Some("a"));
     assert_eq!(situation.line(), "waiting to become primary after promote...");
 }
 
+/// In maintenance mode the server's state is derived from its process.
 #[test]
-fn in_pause_a_starting_server_is_what_its_process_says() {
+fn paused_agent_marks_starting_server_as_running() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.obs.server.state = ServerState::Starting;
     let decision = situation.decide();
@@ -201,7 +205,7 @@ fn in_pause_a_starting_server_is_what_its_process_says() {
 }
 
 #[test]
-fn pause_forgets_a_promotion_only_with_its_postmaster() {
+fn paused_agent_keeps_promoted_role_until_postmaster_changes() {
     for mut situation in [Situation::replica().paused(), Situation::replica().paused().led_by("b")] {
         situation.obs.server.role = Role::Promoted;
         let decision = situation.decide();
@@ -213,10 +217,10 @@ fn pause_forgets_a_promotion_only_with_its_postmaster() {
     }
 }
 
-/// A store outage also lets the lease lapse.
+/// A lock is revived if a renewal succeeds after the lease has lapsed. A store outage without a failover can also cause that.
 /// Must hold: SAF18
 #[test]
-fn revived_lock_demotes_only_a_primary_that_has_missed_a_failover() {
+fn revived_lock_demotes_only_primary_that_missed_failover() {
     for has_missed_a_failover in [false, true] {
         let situation = Situation::primary().led_by("a").paused();
         let mut situation = if has_missed_a_failover { situation.history(&[(1, 900)]) } else { situation };
@@ -228,7 +232,7 @@ fn revived_lock_demotes_only_a_primary_that_has_missed_a_failover() {
 }
 
 #[test]
-fn former_leader_restarts_as_a_primary_only_if_its_control_file_shows_one() {
+fn restart_as_primary_requires_primary_state_in_control_file() {
     for (recovery_file, cluster_state, is_refused) in [
         (false, Some("shut down"), false),
         (false, Some("in production"), false),
@@ -245,7 +249,7 @@ fn former_leader_restarts_as_a_primary_only_if_its_control_file_shows_one() {
 
 /// Must hold: LIV6
 #[test]
-fn revived_lock_does_not_rewrite_the_failsafe_key_until_it_is_checked() {
+fn failsafe_key_is_not_written_until_revived_lock_is_checked() {
     for is_revived in [false, true] {
         let mut situation = Situation::primary().led_by("a").paused();
         situation.cfg.failsafe_mode = true;
@@ -257,7 +261,7 @@ fn revived_lock_does_not_rewrite_the_failsafe_key_until_it_is_checked() {
 /// An operator has promoted the standby between two cycles, and is stopping it.
 /// Must hold: SAF18
 #[test]
-fn silent_server_is_reconfigured_only_if_it_has_standby_data() {
+fn unresponsive_server_is_reconfigured_only_if_it_is_standby() {
     for recovery_file in [false, true] {
         let mut situation = Situation::replica().led_by("b").paused();
         situation.obs.server.monitor = Monitor::Failed;

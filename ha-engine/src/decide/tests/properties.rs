@@ -11,7 +11,7 @@ use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::types::observation::{DataDir, Monitor, PeerAnswer, PeerStatus, Postmaster, StoreFailed, TaskKind};
 
-/// What happens to be the case, as small numbers.
+/// The random choices from which `situation` builds a `Situation`. Each number selects one of several alternatives.
 #[derive(Clone, Debug)]
 pub(super) struct Dice {
     server: u8,
@@ -53,10 +53,10 @@ fn peer(number: u8) -> PeerAnswer {
     }
 }
 
-pub(super) fn situation(dice: &Dice) -> Situation {
+pub(super) fn situation(choices: &Dice) -> Situation {
     let roles = [Role::Primary, Role::Replica, Role::Demoted, Role::Promoted, Role::Uninitialized, Role::StandbyLeader];
-    let role = roles[usize::from(dice.role)];
-    let mut situation = match dice.server {
+    let role = roles[usize::from(choices.role)];
+    let mut situation = match choices.server {
         0 => Situation::primary(),
         1 => Situation::replica(),
         2 => Situation::stopped(role),
@@ -67,25 +67,25 @@ pub(super) fn situation(dice: &Dice) -> Situation {
         }
     };
     situation.obs.server.role = role;
-    situation.obs.server.state = ServerState::ALL[usize::from(dice.state)];
-    if let Some(leader) = name(dice.leader) {
+    situation.obs.server.state = ServerState::ALL[usize::from(choices.state)];
+    if let Some(leader) = name(choices.leader) {
         situation = situation.led_by(leader);
     }
-    if dice.request != (3, 3) {
-        situation = situation.requested(name(dice.request.0), name(dice.request.1));
+    if choices.request != (3, 3) {
+        situation = situation.requested(name(choices.request.0), name(choices.request.1));
     }
-    situation.renewal = match dice.renewal {
+    situation.renewal = match choices.renewal {
         0 => Ok(Renewal::Renewed(lease())),
         1 => Ok(Renewal::Lost),
         _ => Err(StoreFailed),
     };
-    situation.acquisition = match dice.acquisition {
+    situation.acquisition = match choices.acquisition {
         0 => Ok(Acquisition::Won(lease())),
         1 => Ok(Acquisition::Lost(Some(MemberName::from("b")))),
         _ => Err(StoreFailed),
     };
-    situation = situation.peer("b", peer(dice.peers.0)).peer("c", peer(dice.peers.1)).control_state("in production");
-    let task = match dice.task {
+    situation = situation.peer("b", peer(choices.peers.0)).peer("c", peer(choices.peers.1)).control_state("in production");
+    let task = match choices.task {
         0 => Some(TaskKind::Promote { pre_promote_pending: true }),
         1 => Some(TaskKind::Restart),
         2 => Some(TaskKind::Demote),
@@ -103,10 +103,10 @@ pub(super) fn situation(dice: &Dice) -> Situation {
         RewindState::NotNeed,
         RewindState::Success,
         RewindState::Failed,
-    ][usize::from(dice.rewind)];
+    ][usize::from(choices.rewind)];
     situation.state.server.critical =
-        [Critical::Idle, Critical::Pending, Critical::Done(true), Critical::Done(false)][usize::from(dice.critical)];
-    let [nofailover, paused, lost, empty, recovering, bootstrapping, managed, initialized, written, rebuild] = dice.flags;
+        [Critical::Idle, Critical::Pending, Critical::Done(true), Critical::Done(false)][usize::from(choices.critical)];
+    let [nofailover, paused, lost, empty, recovering, bootstrapping, managed, initialized, written, rebuild] = choices.flags;
     if nofailover {
         situation = situation.tagged("nofailover", json!(true));
     }
@@ -136,32 +136,33 @@ proptest! {
 
     /// Must hold: SAF3, SAF4
     #[test]
-    fn a_promotion_is_decided_only_with_a_fresh_proof_of_the_lock(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn promotion_requires_acquisition_or_renewal_in_same_cycle(choices in dice()) {
+        let mut situation = situation(&choices);
         let decision = situation.decide();
         if matches!(decision.task, Some(Task::Promote { .. })) {
             prop_assert!(decision.state.lock.lease.is_some());
             let proven = situation.asked.contains(&Ask::AcquireLock) || situation.asked.contains(&Ask::RenewLock);
-            prop_assert!(proven, "asked {:?}", situation.asked);
+            prop_assert!(proven, "the lock was neither acquired nor renewed: {:?}", situation.asked);
             prop_assert!(!situation.store_lost);
             let nofailover = situation.obs.tags.nofailover();
-            prop_assert!(!nofailover || situation.view.leader_name().is_some(), "a nofailover node takes no lock");
+            prop_assert!(!nofailover || situation.view.leader_name().is_some(), "a nofailover node must not take a free lock");
         }
     }
 
-    /// A decision that never stops asking would log a request for a bug report.
+    /// If a decision never stopped making requests, the agent would log a message that asks for a bug report.
     ///
     /// Must hold: SAF22, LIV10
     #[test]
-    fn every_situation_has_a_decision_and_always_the_same(dice in dice()) {
-        // Both are looked at on the way.
-        situation(&dice).decide();
+    fn every_decision_terminates_and_is_deterministic(choices in dice()) {
+        // `Situation::decide` asserts both properties.
+        situation(&choices).decide();
     }
 
+    /// The node must hold or take the lock, or be a primary in maintenance mode.
     /// Must hold: SAF17
     #[test]
-    fn a_request_is_cleared_only_by_who_leads_takes_the_lock_or_is_a_primary_in_pause(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn request_is_cleared_only_by_lock_holder_or_paused_primary(choices in dice()) {
+        let mut situation = situation(&choices);
         situation.decide();
         let cleared = situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, _) if request.is_empty()));
         let leads = situation.view.leader_name().is_some_and(|leader| leader == "a");
@@ -171,11 +172,11 @@ proptest! {
 
     /// Must hold: SAF18
     #[test]
-    fn in_pause_nothing_is_started_stopped_or_promoted_without_a_request(dice in dice()) {
-        let mut situation = situation(&dice).paused();
+    fn paused_agent_starts_stops_or_promotes_only_on_request(choices in dice()) {
+        let mut situation = situation(&choices).paused();
         situation.view.failover = None;
         situation.state.server.bootstrapping = false;
-        // What was begun before the pause is finished.
+        // A rewind that began before maintenance mode would be completed, so the test excludes it.
         situation.state.repair.rewind = RewindState::Initial;
         let decision = situation.decide();
         prop_assert_eq!(&decision.task, &None, "{}", decision.message);
@@ -185,17 +186,17 @@ proptest! {
 
     /// Must hold: SAF2
     #[test]
-    fn a_primary_without_the_lock_stops_unless_paused(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn primary_without_lock_stops_unless_paused(choices in dice()) {
+        let mut situation = situation(&choices);
         situation.obs.task = None;
         situation.state.server.bootstrapping = false;
         let running_primary = situation.obs.server.is_primary()
             && situation.obs.server.postmaster.is_running()
             && matches!(situation.obs.server.data_dir, DataDir::Present { .. })
             && !situation.obs.server.state.is_starting();
-        let elsewhere = situation.view.leader_name().is_some_and(|leader| leader != "a");
+        let another_leads = situation.view.leader_name().is_some_and(|leader| leader != "a");
         let decision = situation.decide();
-        if running_primary && elsewhere && !situation.cfg.pause {
+        if running_primary && another_leads && !situation.cfg.pause {
             let stops = decision.commands.iter().any(|command| {
                 matches!(command, Command::Demote(DemoteKind::ImmediateNoLock | DemoteKind::Offline))
             });
@@ -205,8 +206,8 @@ proptest! {
 
     /// Must hold: SAF14
     #[test]
-    fn data_is_removed_only_where_a_setting_or_a_request_says_so(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn data_is_removed_only_if_configured_or_requested(choices in dice()) {
+        let mut situation = situation(&choices);
         let decision = situation.decide();
         if let Some(Task::Reinitialize { .. }) = decision.task {
             prop_assert!(situation.obs.rewind_policy.rebuild_diverged);
@@ -218,8 +219,8 @@ proptest! {
 
     /// Must hold: SAF15
     #[test]
-    fn the_lock_is_let_go_only_by_a_node_that_cannot_be_writing(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn lock_is_released_only_when_server_cannot_write(choices in dice()) {
+        let mut situation = situation(&choices);
         let decision = situation.decide();
         if let Some(released) = decision.commands.iter().position(|command| matches!(command, Command::ReleaseLock(_))) {
             let writing = situation.obs.server.is_primary()
@@ -234,8 +235,8 @@ proptest! {
 
     /// Must hold: SAF19
     #[test]
-    fn nobody_is_promoted_in_a_standby_cluster(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn standby_cluster_never_promotes_any_node(choices in dice()) {
+        let mut situation = situation(&choices);
         situation.cfg.standby_cluster = super::global(json!({"standby_cluster": {"host": "elsewhere"}})).standby_cluster;
         let decision = situation.decide();
         prop_assert!(!matches!(decision.task, Some(Task::Promote { .. } | Task::Bootstrap)), "{}", decision.message);
@@ -243,13 +244,13 @@ proptest! {
             Some(Task::Follow { plan, .. } | Task::Clone { follow: plan, .. }) => plan.role == Role::StandbyLeader,
             _ => false,
         };
-        let mine = situation.view.leader_name().is_some_and(|leader| leader == "a");
-        prop_assert!(!follows_as_leader || mine, "{}", decision.message);
+        let holds_lock = situation.view.leader_name().is_some_and(|leader| leader == "a");
+        prop_assert!(!follows_as_leader || holds_lock, "{}", decision.message);
     }
 
     #[test]
-    fn a_lost_store_never_promotes_and_never_touches_a_standby(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn store_outage_starts_no_task_and_demotes_no_standby(choices in dice()) {
+        let mut situation = situation(&choices);
         situation.store_lost = true;
         let decision = situation.decide();
         prop_assert_eq!(&decision.task, &None);
@@ -259,8 +260,8 @@ proptest! {
     }
 
     #[test]
-    fn nothing_is_changed_without_a_record_of_its_rule(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn every_change_has_journal_record(choices in dice()) {
+        let mut situation = situation(&choices);
         let decision = situation.decide();
         let took_lock = situation.asked.contains(&Ask::AcquireLock) || situation.asked.contains(&Ask::TakeLock);
         let rules: Vec<Rule> = decision.journal.iter().map(|record| record.rule).collect();
@@ -276,8 +277,8 @@ proptest! {
     }
 
     #[test]
-    fn who_could_take_a_free_lock_and_does_not_says_why(dice in dice()) {
-        let mut situation = situation(&dice);
+    fn running_node_records_election_outcome_when_lock_is_free(choices in dice()) {
+        let mut situation = situation(&choices);
         situation.store_lost = false;
         situation.obs.task = None;
         situation.state.server.bootstrapping = false;
@@ -286,13 +287,13 @@ proptest! {
         let runs = situation.obs.server.postmaster.is_running()
             && matches!(situation.obs.server.data_dir, DataDir::Present { .. });
         let decision = situation.decide();
-        let ended = decision.commands.iter().any(|command| matches!(command, Command::Exit(_)));
-        if runs && !ended {
-            // A store that fails in the middle takes the place of the race.
-            let told = decision.journal.iter().any(|record| {
+        let exits = decision.commands.iter().any(|command| matches!(command, Command::Exit(_)));
+        if runs && !exits {
+            // If the store fails during the election, that failure is recorded instead.
+            let is_recorded = decision.journal.iter().any(|record| {
                 record.rule.name().starts_with("race.") || matches!(record.rule, Rule::StoreLost | Rule::DemoteStoreLost)
             });
-            prop_assert!(told, "{}: {:?}", decision.message, decision.journal);
+            prop_assert!(is_recorded, "{}: {:?}", decision.message, decision.journal);
         }
     }
 }

@@ -35,17 +35,17 @@ fn on_timeline(answer: PeerAnswer, timeline: u32) -> PeerAnswer {
 }
 
 #[test]
-fn the_most_advanced_replica_takes_the_lock_and_is_promoted() {
+fn most_advanced_replica_takes_lock_and_is_promoted() {
     let mut situation = Situation::replica().peer("b", standby_answer(900)).peer("c", standby_answer(1000));
     let decision = situation.decide();
     assert_eq!(decision.message, PROMOTED);
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
-    assert!(decision.state.lock.lease.is_some(), "a promotion holds a lease");
+    assert!(decision.state.lock.lease.is_some(), "a promotion requires a lease");
 }
 
 /// Must hold: SAF6
 #[test]
-fn a_replica_that_is_behind_does_not_take_the_lock() {
+fn replica_with_less_wal_does_not_take_lock() {
     let mut situation = Situation::replica().peer("b", standby_answer(1001));
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
@@ -53,8 +53,9 @@ fn a_replica_that_is_behind_does_not_take_the_lock() {
     assert!(says(&decision, Severity::Info, "Wal position of b is ahead of my wal position"));
 }
 
+/// Must hold: case 19
 #[test]
-fn hard_case_19_g4_a_primary_that_is_still_alive_ends_the_race() {
+fn running_primary_blocks_election() {
     let alive = PeerAnswer::Status(PeerStatus {
         in_recovery: false,
         position: Lsn::ZERO,
@@ -70,9 +71,9 @@ fn hard_case_19_g4_a_primary_that_is_still_alive_ends_the_race() {
     assert!(says(&decision, Severity::Warning, "Primary (c) is still alive"));
 }
 
-/// Must hold: X3
+/// Must hold: X3, case 22
 #[test]
-fn hard_case_22_x3_a_living_primary_with_nofailover_ends_the_race_too() {
+fn running_primary_tagged_nofailover_blocks_election() {
     let mut situation = Situation::replica();
     for member in &mut situation.view.members {
         if member.name == "c" {
@@ -86,7 +87,7 @@ fn hard_case_22_x3_a_living_primary_with_nofailover_ends_the_race_too() {
 
 /// Must hold: X3
 #[test]
-fn x3_a_nofailover_node_that_is_ahead_does_not_end_it() {
+fn nofailover_standby_with_more_wal_does_not_block_election() {
     let mut situation = Situation::replica().peer("c", standby_answer(9999));
     for member in &mut situation.view.members {
         if member.name == "c" {
@@ -98,7 +99,7 @@ fn x3_a_nofailover_node_that_is_ahead_does_not_end_it() {
 
 /// Must hold: X3
 #[test]
-fn x3_a_primary_of_another_cluster_that_has_got_the_address_of_a_member_does_not_count() {
+fn primary_of_another_cluster_at_member_address_is_ignored() {
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     let primary = PeerStatus { in_recovery: false, ..status };
     for (scope, system_id, expected) in [
@@ -113,21 +114,21 @@ fn x3_a_primary_of_another_cluster_that_has_got_the_address_of_a_member_does_not
     }
 }
 
-/// Must hold: SAF5
+/// Must hold: SAF5, case 18
 #[test]
-fn hard_case_18_g1_a_replica_that_lags_too_far_behind_the_last_known_position_stays_out() {
+fn replica_exceeding_lag_limit_does_not_take_lock() {
     let mut situation = Situation::replica();
     situation.view.status.last_lsn = Lsn(1000 + 1_048_577);
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
     assert!(says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"));
     situation.view.status.last_lsn = Lsn(1000 + 1_048_576);
-    assert_eq!(situation.line(), PROMOTED, "the limit itself is allowed");
+    assert_eq!(situation.line(), PROMOTED, "a lag equal to the limit is allowed");
 }
 
-/// Must hold: X2
+/// Must hold: X2, case 23
 #[test]
-fn hard_case_23_x2_a_node_on_an_abandoned_timeline_counts_only_up_to_the_switch() {
+fn wal_on_abandoned_timeline_counts_only_up_to_switch_point() {
     let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(5000), 1));
     situation.own_timeline = Some(Timeline(2));
     assert_eq!(situation.line(), PROMOTED);
@@ -135,56 +136,61 @@ fn hard_case_23_x2_a_node_on_an_abandoned_timeline_counts_only_up_to_the_switch(
 
 /// Must hold: X2
 #[test]
-fn x2_a_node_that_is_itself_on_an_abandoned_timeline_leaves_it_to_those_on_the_newest() {
+fn node_on_abandoned_timeline_defers_to_newest_timeline() {
     let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(820), 2));
     assert_eq!(situation.line(), NOT_HEALTHIEST);
 }
 
-fn saying_nofailover(answer: PeerAnswer) -> PeerAnswer {
+fn with_nofailover(answer: PeerAnswer) -> PeerAnswer {
     let PeerAnswer::Status(mut status) = answer else { return answer };
     status.tags.0.insert("nofailover".to_owned(), json!(true));
     PeerAnswer::Status(status)
 }
 
+/// A position is misleading if a better candidate that compares only LSNs, as Patroni does, would defer to this node. The node itself
+/// still defers to the member on the newest timeline.
 /// Must hold: X2
 #[test]
-fn x2_a_node_whose_bare_position_misleads_says_so_and_still_leaves_the_race_to_the_newest() {
-    // I am on timeline 1 at 1000; `b` is on timeline 2, which left mine at 800.
+fn node_on_abandoned_timeline_flags_its_misleading_position() {
+    // This node is on timeline 1 at 1000. `b` is on timeline 2, which branched off at 800.
     let case = |position, timeline| Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(position), timeline));
     let misleads = |mut situation: Situation| {
         let decision = situation.decide();
         assert_eq!(decision.task, None);
         decision.state.timelines.misleads_by_position
     };
-    assert!(misleads(case(820, 2)), "by its bare position it would wait for me");
-    assert!(!misleads(case(1001, 2)), "it is ahead by any measure");
-    assert!(!misleads(case(1001, 1)), "nobody is on a newer timeline");
+    assert!(misleads(case(820, 2)), "b would defer to this node if it compared only LSNs");
+    assert!(!misleads(case(1001, 2)), "b is ahead by both LSN and timeline");
+    assert!(!misleads(case(1001, 1)), "no member is on a newer timeline");
     let mut before_the_switch = case(700, 2);
-    assert_eq!(before_the_switch.line(), PROMOTED, "it has not even reached the switch");
+    assert_eq!(before_the_switch.line(), PROMOTED, "b has not reached the switch point");
     let mut down = case(0, 2);
-    assert!(!down.decide().state.timelines.misleads_by_position, "its server does not run");
+    assert!(!down.decide().state.timelines.misleads_by_position, "the server of b is not running");
 }
 
+/// Must hold: X2
 #[test]
-fn x2_nobody_is_misled_who_could_not_promote_anyway() {
+fn position_is_not_flagged_if_better_member_is_ineligible() {
     let case = |answer| {
         let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", answer);
         situation.decide().state.timelines.misleads_by_position
     };
     let newer = || on_timeline(standby_answer(820), 2);
     assert!(case(newer()));
-    assert!(!case(saying_nofailover(newer())), "its own word");
+    assert!(!case(with_nofailover(newer())), "b reports nofailover in its response");
     let PeerAnswer::Status(status) = newer() else { unreachable!("a status") };
     assert!(!case(PeerAnswer::Status(PeerStatus { watchdog_failed: true, ..status.clone() })));
     assert!(!case(PeerAnswer::Status(PeerStatus { in_recovery: false, ..status })), "a primary compares no positions");
     assert!(!case(PeerAnswer::Unreachable));
-    let mut in_its_key = Situation::replica().history(&[(1, 800)]).peer("b", newer());
-    in_its_key.view.members[1].record.tags.0.insert("nofailover".to_owned(), json!(true));
-    assert!(!in_its_key.decide().state.timelines.misleads_by_position);
+    let mut tagged_in_member_key = Situation::replica().history(&[(1, 800)]).peer("b", newer());
+    tagged_in_member_key.view.members[1].record.tags.0.insert("nofailover".to_owned(), json!(true));
+    assert!(!tagged_in_member_key.decide().state.timelines.misleads_by_position);
 }
 
+/// The node is ineligible because of `check_timeline` or the lag limit.
+/// Must hold: X2
 #[test]
-fn x2_a_node_that_stays_out_for_its_timeline_or_its_lag_misleads_all_the_same() {
+fn ineligible_node_still_flags_its_misleading_position() {
     let newer = || on_timeline(standby_answer(820), 2);
     let mut checked = Situation::replica().history(&[(1, 800)]).peer("b", newer());
     checked.cfg = super::global(json!({"check_timeline": true}));
@@ -198,69 +204,73 @@ fn x2_a_node_that_stays_out_for_its_timeline_or_its_lag_misleads_all_the_same() 
     let decision = lagging.decide();
     assert!(
         says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"),
-        "the lag check uses the projected position"
+        "the lag check counts the position only up to the switch point"
     );
     assert!(decision.state.timelines.misleads_by_position);
 }
 
+/// Must hold: X2
 #[test]
-fn x2_it_ends_when_somebody_leads_and_when_it_is_over() {
+fn misleading_flag_clears_when_rival_leaves_or_lock_is_taken() {
     let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(820), 2));
     situation.state = situation.decide().state;
     assert!(situation.state.timelines.misleads_by_position);
     let mut gone = Situation { peers: std::collections::BTreeMap::new(), ..Situation::replica().history(&[(1, 800)]) };
     gone.state = situation.state.clone();
     let decision = gone.decide();
-    assert_eq!(decision.message, PROMOTED, "nobody else is there");
+    assert_eq!(decision.message, PROMOTED, "no other member responds");
     assert!(!decision.state.timelines.misleads_by_position);
 
     let mut led = situation.led_by("c");
     assert!(!led.decide().state.timelines.misleads_by_position);
 }
 
+/// A node on an abandoned timeline may report `nofailover` only so that Patroni does not defer to it.
 /// Must hold: X2
 #[test]
-fn x2_the_tag_of_a_node_behind_the_newest_timeline_costs_it_nothing_among_ourselves() {
+fn nofailover_in_response_is_ignored_on_abandoned_timeline() {
     // This node is on timeline 2 at 1000. Timeline 1 ended at 800, so a node at 5000 on it counts as 800.
-    let mut newest = Situation::replica().history(&[(1, 800)]).peer("b", saying_nofailover(on_timeline(standby_answer(5000), 1)));
+    let mut newest = Situation::replica().history(&[(1, 800)]).peer("b", with_nofailover(on_timeline(standby_answer(5000), 1)));
     newest.own_timeline = Some(Timeline(2));
     assert_eq!(newest.line(), PROMOTED);
 
-    // Two nodes on the abandoned timeline: the other is ahead and says the tag for Patroni's sake only.
-    let mut abandoned = Situation::replica().history(&[(1, 5000)]).peer("b", saying_nofailover(on_timeline(standby_answer(1001), 1)));
+    // Both nodes are on the abandoned timeline. `b` is ahead, and reports the tag only for Patroni.
+    let mut abandoned = Situation::replica().history(&[(1, 5000)]).peer("b", with_nofailover(on_timeline(standby_answer(1001), 1)));
     let decision = abandoned.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
     assert!(says(&decision, Severity::Info, "Wal position of b is ahead of my wal position"));
 
-    // On the newest timeline the tag means what it says.
-    let mut honest = Situation::replica().peer("b", saying_nofailover(standby_answer(1001)));
-    assert_eq!(honest.line(), PROMOTED);
+    // On the newest timeline the tag has its usual meaning.
+    let mut tagged = Situation::replica().peer("b", with_nofailover(standby_answer(1001)));
+    assert_eq!(tagged.line(), PROMOTED);
 }
 
+/// Must hold: X2
 #[test]
-fn x2_a_candidate_behind_the_newest_timeline_is_judged_by_its_member_key() {
+fn candidate_on_abandoned_timeline_uses_tags_in_member_key() {
     let case = || Situation::replica().history(&[(1, 800)]).requested(Some("b"), Some("c"));
-    let mut tagged_for_others = case().peer("c", saying_nofailover(on_timeline(standby_answer(900), 1)));
-    assert!(says(&tagged_for_others.decide(), Severity::Info, "switchover: to c, i am a"));
-    let mut tagged = case().peer("c", saying_nofailover(on_timeline(standby_answer(900), 2)));
+    let mut tagged_for_patroni = case().peer("c", with_nofailover(on_timeline(standby_answer(900), 1)));
+    assert!(says(&tagged_for_patroni.decide(), Severity::Info, "switchover: to c, i am a"));
+    let mut tagged = case().peer("c", with_nofailover(on_timeline(standby_answer(900), 2)));
     assert!(says(&tagged.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
-    let mut key = case().peer("c", on_timeline(standby_answer(900), 1));
-    key.view.members[2].record.tags.0.insert("nofailover".to_owned(), json!(true));
-    assert!(says(&key.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
+    let mut tagged_in_key = case().peer("c", on_timeline(standby_answer(900), 1));
+    tagged_in_key.view.members[2].record.tags.0.insert("nofailover".to_owned(), json!(true));
+    assert!(says(&tagged_in_key.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
 }
 
+/// The response of a `nofailover` member is checked only for a running primary.
 /// Must hold: X3
 #[test]
-fn x3_an_answer_that_counts_only_for_living_primaries_makes_no_timeline_the_newest() {
+fn timeline_of_nofailover_member_does_not_count_as_newest() {
     let mut situation = Situation::replica().peer("b", standby_answer(900)).peer("c", on_timeline(standby_answer(5000), 9));
     situation.view.members[2].record.tags.0.insert("nofailover".to_owned(), json!(true));
     assert_eq!(situation.decide_after_reservation().message, PROMOTED);
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::HistoryFile(_))));
 }
 
-/// Must hold: case 26
+/// Must hold: case 26, case 25
 #[test]
-fn hard_case_25_g8_with_equal_positions_and_only_then_the_higher_priority_wins() {
+fn higher_priority_wins_only_at_equal_positions() {
     let against = |position| {
         let PeerAnswer::Status(mut status) = standby_answer(position) else { unreachable!("a status") };
         status.tags.0.insert("failover_priority".to_owned(), json!(5));
@@ -273,14 +283,15 @@ fn hard_case_25_g8_with_equal_positions_and_only_then_the_higher_priority_wins()
 
 /// Must hold: case 28
 #[test]
-fn a_cascading_standby_that_is_the_only_one_left_takes_over() {
+fn last_remaining_cascading_standby_takes_over() {
     let mut situation = remembered_leader(Situation::replica().tagged("replicatefrom", json!("b")), "b");
     situation.view.members.retain(|member| member.name == "a");
     assert_eq!(situation.line(), PROMOTED);
 }
 
+/// Must hold: case 29
 #[test]
-fn hard_case_29_q1_after_a_failed_pre_promote_script_the_node_stays_out_for_a_ttl() {
+fn failed_pre_promote_excludes_node_for_one_ttl() {
     let mut situation = Situation::replica();
     situation.state.lock.released_at = Some(situation.now);
     assert_eq!(situation.line(), NOT_HEALTHIEST);
@@ -291,7 +302,7 @@ fn hard_case_29_q1_after_a_failed_pre_promote_script_the_node_stays_out_for_a_tt
 
 /// A leader was suspended beyond its lease. It returns after its successor lost the store before writing `/history`.
 #[test]
-fn in_synchronous_mode_a_primary_that_does_not_lead_the_sync_key_does_not_take_the_lock_back() {
+fn primary_retakes_lock_only_if_it_is_leader_in_sync_key() {
     let mut situation = Situation::primary();
     situation.cfg = super::global(json!({"synchronous_mode": true}));
     situation.view.sync.record.leader = Some(MemberName::from("b"));
@@ -301,16 +312,18 @@ fn in_synchronous_mode_a_primary_that_does_not_lead_the_sync_key_does_not_take_t
     assert_eq!(situation.line(), "acquired session lock as a leader");
 }
 
+/// Must hold: case 21
 #[test]
-fn hard_case_21_q5_a_primary_on_an_old_timeline_does_not_take_the_lock_back() {
+fn primary_on_old_timeline_does_not_retake_lock() {
     let mut situation = Situation::primary().history(&[(1, 800)]);
     let decision = situation.decide();
     assert_eq!(decision.message, "demoting self because i am not the healthiest node");
     assert!(says(&decision, Severity::Warning, "My timeline 1 is behind last known cluster timeline 2"));
 }
 
+/// Must hold: case 19
 #[test]
-fn hard_case_19_q6_a_primary_takes_the_free_lock_without_asking_anybody() {
+fn primary_takes_free_lock_without_polling_members() {
     let mut situation = Situation::primary();
     let decision = situation.decide();
     assert_eq!(decision.message, "acquired session lock as a leader");
@@ -319,19 +332,19 @@ fn hard_case_19_q6_a_primary_takes_the_free_lock_without_asking_anybody() {
 
 /// Must hold: case 27, SAF4
 #[test]
-fn a_nofailover_node_follows() {
+fn nofailover_node_follows_instead_of_taking_lock() {
     let mut situation = Situation::replica().tagged("nofailover", json!(true));
     assert_eq!(situation.line(), "following a different leader because I am not allowed to promote");
-    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WaitForLock(_))), "it gives others time to take the lock");
-    let contradiction = |nofailover: bool, priority: u64| {
+    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WaitForLock(_))), "the node waits for another member to take the lock");
+    let conflicting_tags = |nofailover: bool, priority: u64| {
         Situation::replica().tagged("nofailover", json!(nofailover)).tagged("failover_priority", json!(priority)).line()
     };
-    assert_eq!(contradiction(false, 0), PROMOTED);
-    assert_eq!(contradiction(true, 5), "following a different leader because I am not allowed to promote");
+    assert_eq!(conflicting_tags(false, 0), PROMOTED);
+    assert_eq!(conflicting_tags(true, 5), "following a different leader because I am not allowed to promote");
 }
 
 #[test]
-fn losing_the_race_means_following() {
+fn loser_of_lock_race_follows_winner() {
     let mut situation = Situation::replica();
     situation.acquisition = Ok(Acquisition::Lost(Some(MemberName::from("b"))));
     let decision = situation.decide();
@@ -341,39 +354,40 @@ fn losing_the_race_means_following() {
 }
 
 #[test]
-fn the_candidate_of_a_request_takes_the_lock_whatever_its_lag() {
+fn requested_candidate_takes_lock_although_peer_is_ahead() {
     let mut situation = Situation::replica().requested(Some("b"), Some("a")).peer("c", standby_answer(5000));
     let decision = situation.decide();
     assert_eq!(decision.message, PROMOTED);
     assert!(
         situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, None) if request.is_empty())),
-        "the winner clears the key"
+        "the winner clears the failover key"
     );
 }
 
 #[test]
-fn everybody_else_leaves_it_to_a_candidate_that_is_able() {
+fn other_members_defer_to_eligible_candidate() {
     let mut situation = Situation::replica().requested(Some("b"), Some("c")).peer("c", standby_answer(10));
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
     assert!(says(&decision, Severity::Info, "switchover: to c, i am a"));
 }
 
+/// Must hold: case 84
 #[test]
-fn hard_case_84_k6_a_candidate_that_does_not_answer_is_passed_over() {
+fn unreachable_candidate_is_skipped() {
     let mut situation = Situation::replica().requested(Some("b"), Some("c"));
     assert_eq!(situation.line(), PROMOTED);
 }
 
 /// Must hold: case 84
 #[test]
-fn the_leader_that_stepped_down_leaves_it_to_the_others() {
+fn leader_that_stepped_down_defers_to_other_members() {
     let mut situation = Situation::replica().requested(Some("a"), None).peer("b", standby_answer(1000));
     assert_eq!(situation.line(), NOT_HEALTHIEST);
 }
 
 #[test]
-fn no_node_leaves_a_switchover_to_a_member_that_has_lost_the_store() {
+fn switchover_does_not_wait_for_member_that_lost_store() {
     for (leader, candidate) in [("a", None), ("b", Some("c"))] {
         let mut situation =
             remembered_leader(Situation::replica(), leader).requested(Some(leader), candidate).peer("c", standby_answer(1000));
@@ -384,7 +398,7 @@ fn no_node_leaves_a_switchover_to_a_member_that_has_lost_the_store() {
 }
 
 #[test]
-fn only_a_clean_handover_shortens_the_poll() {
+fn only_clean_handover_shortens_poll_timeout() {
     for (leader, role, is_brief) in [(Some("b"), "demoted", true), (Some("b"), "primary", false), (None, "demoted", false)] {
         let mut situation = Situation::replica().requested(leader, None);
         situation.view.members[1].record.role = Some(role.to_owned());
@@ -395,26 +409,26 @@ fn only_a_clean_handover_shortens_the_poll() {
 
 /// Must hold: case 84
 #[test]
-fn it_takes_the_lock_back_if_nobody_else_is_able() {
+fn former_leader_retakes_lock_if_no_member_is_eligible() {
     let mut situation = Situation::replica().requested(Some("a"), None);
     assert_eq!(situation.line(), PROMOTED);
 }
 
 #[test]
-fn a_switchover_race_is_won_by_a_node_with_all_of_the_old_leaders_wal() {
+fn switchover_winner_needs_all_wal_of_former_leader() {
     let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(1000)).peer("c", standby_answer(900));
     situation.view.status.last_lsn = Lsn(1000);
     assert_eq!(situation.line(), PROMOTED);
     situation.view.status.last_lsn = Lsn(10_000_000);
-    assert_eq!(situation.line(), NOT_HEALTHIEST, "the old leader can still serve what this node lacks");
+    assert_eq!(situation.line(), NOT_HEALTHIEST, "the former leader can still send the WAL that this node lacks");
     situation.view.members.retain(|member| member.name != "b");
     situation.view.status.last_lsn = Lsn(2000);
-    assert_eq!(situation.line(), PROMOTED, "without the old leader this is a failover");
+    assert_eq!(situation.line(), PROMOTED, "without the former leader this is a failover");
 }
 
 /// Must hold: SAF23
 #[test]
-fn a_switchover_race_is_not_won_with_wal_of_an_older_timeline() {
+fn node_on_older_timeline_does_not_win_switchover() {
     for (timeline, line) in [(1, PROMOTED), (2, NOT_HEALTHIEST)] {
         let mut situation = Situation::replica().requested(Some("b"), None).peer("c", standby_answer(900));
         situation.view.status.last_lsn = Lsn(950);
@@ -429,7 +443,7 @@ fn a_switchover_race_is_not_won_with_wal_of_an_older_timeline() {
 
 /// Must hold: SAF23
 #[test]
-fn the_former_leader_does_not_defer_to_a_candidate_on_an_older_timeline() {
+fn former_leader_does_not_defer_to_candidate_on_older_timeline() {
     for (timeline, line) in [(1, NOT_HEALTHIEST), (2, PROMOTED)] {
         let mut situation = Situation::replica().requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
         situation.state.timelines.last_primary = Some(("a".into(), Timeline(timeline)));
@@ -437,10 +451,10 @@ fn the_former_leader_does_not_defer_to_a_candidate_on_an_older_timeline() {
     }
 }
 
-/// The leader crashed during a switchover, so `/status` is behind, and it is back as a standby.
+/// The leader crashed during a switchover, so `/status` is outdated. The leader has since restarted as a standby.
 /// Must hold: SAF6
 #[test]
-fn a_former_leader_that_is_ahead_wins_although_the_request_names_it() {
+fn former_leader_with_more_wal_wins_despite_switchover() {
     let mut former = Situation::replica().requested(Some("a"), None).peer("b", standby_answer(999));
     former.view.status.last_lsn = Lsn(900);
     assert_eq!(former.line(), PROMOTED);
@@ -455,9 +469,10 @@ fn a_former_leader_that_is_ahead_wins_although_the_request_names_it() {
     assert!(other.asked.contains(&Ask::AcquireLock), "a Patroni agent never takes the lock back");
 }
 
+/// Synchronous mode is on, and `/sync` is empty.
 /// Must hold: LIV6
 #[test]
-fn with_an_empty_sync_key_a_request_for_an_unreachable_candidate_does_not_block_the_election() {
+fn request_for_unreachable_candidate_does_not_block_election() {
     let mut situation = Situation::replica().requested(None, Some("b")).peer("b", PeerAnswer::Unreachable);
     situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
     situation.decide();
@@ -466,7 +481,7 @@ fn with_an_empty_sync_key_a_request_for_an_unreachable_candidate_does_not_block_
 
 /// Must hold: SAF5
 #[test]
-fn a_switchover_whose_leader_has_failed_does_not_lift_the_lag_limit() {
+fn lag_limit_applies_when_leader_fails_during_switchover() {
     for candidate in [None, Some("a")] {
         let mut situation = Situation::replica().requested(Some("b"), candidate);
         situation.view.members.retain(|member| member.name != "b");
@@ -477,21 +492,21 @@ fn a_switchover_whose_leader_has_failed_does_not_lift_the_lag_limit() {
 
 /// Must hold: case 11
 #[test]
-fn members_of_the_last_view_with_a_leader_take_part_in_the_race() {
+fn election_polls_members_of_last_view_with_leader() {
     let mut situation = remembered_leader(Situation::replica().peer("b", standby_answer(2000)), "c");
     situation.view.members.retain(|member| member.name == "a");
     assert_eq!(situation.line(), NOT_HEALTHIEST);
 }
 
 #[test]
-fn a_standby_without_known_position_stays_out() {
+fn standby_with_unknown_position_does_not_take_lock() {
     let mut situation = Situation::replica();
     situation.obs.server.monitor = Monitor::Failed;
     assert_eq!(situation.line(), NOT_HEALTHIEST);
 }
 
 #[test]
-fn taking_the_lock_over_a_stale_synchronous_state_deletes_it_first() {
+fn promotion_waits_until_stale_sync_key_is_deleted() {
     let mut situation = Situation::replica();
     situation.view.sync.revision = Some(dcs_core::model::Revision::from(3_i64));
     situation.view.sync.record.leader = Some(MemberName::from("b"));
@@ -502,8 +517,9 @@ fn taking_the_lock_over_a_stale_synchronous_state_deletes_it_first() {
     assert!(deeds(&decision).iter().all(|command| !matches!(command, Command::SetRole(Role::Promoted))));
 }
 
+/// Must hold: case 24
 #[test]
-fn hard_case_24_q3_a_server_that_is_starting_takes_no_lock() {
+fn starting_server_does_not_take_lock() {
     let mut situation = Situation::replica();
     situation.obs.server.state = dcs_core::model::ServerState::Starting;
     assert_eq!(situation.line(), NOT_HEALTHIEST);
@@ -511,7 +527,7 @@ fn hard_case_24_q3_a_server_that_is_starting_takes_no_lock() {
 }
 
 #[test]
-fn with_check_timeline_an_old_or_unknown_timeline_stays_out() {
+fn check_timeline_excludes_old_or_unknown_timeline() {
     let mut situation = Situation::replica().history(&[(1, 5000)]);
     situation.cfg = super::global(json!({"check_timeline": true}));
     let decision = situation.decide();
@@ -524,7 +540,7 @@ fn with_check_timeline_an_old_or_unknown_timeline_stays_out() {
 }
 
 #[test]
-fn an_unknown_own_timeline_compares_bare_positions() {
+fn node_with_unknown_timeline_compares_only_lsns() {
     let mut situation = Situation::replica().peer("b", on_timeline(standby_answer(1000), 7));
     situation.own_timeline = None;
     assert_eq!(situation.decide_after_reservation().message, PROMOTED);
@@ -534,17 +550,18 @@ fn an_unknown_own_timeline_compares_bare_positions() {
 }
 
 #[test]
-fn a_node_that_was_not_the_one_looks_again_soon() {
+fn deferring_node_wakes_again_after_one_second() {
     let mut situation = Situation::replica().peer("b", standby_answer(1001));
     let decision = situation.decide();
     assert_eq!(decision.wake_at, Some(situation.now + std::time::Duration::from_secs(1)));
 }
 
+/// Only the member key of the unreachable successor shows its timeline.
 #[test]
-fn in_pause_a_primary_stands_back_for_a_successor_that_only_a_member_key_tells_of() {
+fn paused_primary_defers_to_successor_on_higher_timeline() {
     let takes_the_lock = |timeline| {
         let mut situation = Situation::primary().paused().peer("b", PeerAnswer::Unreachable);
-        // Promoted by hand. On timeline 1 it stands back in any case, because `b` may have begun timeline 2.
+        // The node was promoted manually. On timeline 1 it would always defer, because `b` may have begun timeline 2.
         situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
         situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
         situation.view.sync.record.leader = Some("b".into());
@@ -557,7 +574,7 @@ fn in_pause_a_primary_stands_back_for_a_successor_that_only_a_member_key_tells_o
 
 /// Must hold: LIV6
 #[test]
-fn no_node_defers_to_a_stray_timeline_that_exceeds_the_lag_limit() {
+fn no_node_defers_to_stray_timeline_exceeding_lag_limit() {
     let wins = |position, is_stray: bool, free_for, history: &[(u32, u64)]| {
         let PeerAnswer::Status(mut status) = standby_answer(position) else { unreachable!() };
         status.timeline = Some(Timeline(2));
@@ -574,7 +591,7 @@ fn no_node_defers_to_a_stray_timeline_that_exceeds_the_lag_limit() {
 
 /// Must hold: X10
 #[test]
-fn a_standby_that_is_being_promoted_counts_as_a_primary() {
+fn standby_being_promoted_counts_as_primary() {
     let wins = |is_promoting: bool, change: fn(&mut Situation)| {
         let PeerAnswer::Status(mut status) = standby_answer(1000) else { unreachable!() };
         status.tags.0.extend(is_promoting.then(|| ("promoting".to_owned(), json!(true))));

@@ -11,7 +11,7 @@ use crate::decide::upstream::plan_nobody;
 use crate::types::observation::{Monitor, TaskKind};
 use crate::types::server::{DivergenceFacts, RecoveryDiff, TimelineCollision};
 
-/// The leader has left our timeline before our end.
+/// Returns a comparison in which the leader's timeline branched off before the end of the local WAL.
 pub(super) fn diverged() -> Option<DivergenceFacts> {
     Some(DivergenceFacts {
         local_timeline: Timeline(1),
@@ -25,14 +25,14 @@ pub(super) fn diverged() -> Option<DivergenceFacts> {
 }
 
 #[test]
-fn a_replica_follows_the_leader() {
+fn replica_follows_leader() {
     let decision = Situation::replica().led_by("b").decide();
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
     assert_eq!(decision.task, None);
 }
 
 #[test]
-fn a_primary_that_sees_another_leader_stops_at_once() {
+fn primary_stops_immediately_when_another_node_leads() {
     let decision = Situation::primary().led_by("b").decide();
     assert_eq!(decision.message, "demoting self because I do not have the lock and I was a leader");
     assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
@@ -40,7 +40,7 @@ fn a_primary_that_sees_another_leader_stops_at_once() {
 }
 
 #[test]
-fn a_new_upstream_is_followed_by_a_reload_where_that_suffices() {
+fn upstream_is_changed_by_reload_when_possible() {
     let mut situation = Situation::replica().led_by("b");
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
@@ -49,7 +49,7 @@ fn a_new_upstream_is_followed_by_a_reload_where_that_suffices() {
 }
 
 #[test]
-fn a_new_upstream_is_followed_by_a_restart_where_a_reload_does_not_suffice() {
+fn upstream_is_changed_by_restart_when_required() {
     let mut situation = Situation::replica().led_by("b");
     situation.recovery_diff = RecoveryDiff::Restart;
     assert!(matches!(situation.decide().task, Some(Task::Follow { name: "changing primary_conninfo and restarting", .. })));
@@ -57,7 +57,7 @@ fn a_new_upstream_is_followed_by_a_restart_where_a_reload_does_not_suffice() {
 
 /// Must hold: P14-8
 #[test]
-fn replicatefrom_names_the_upstream_and_falls_back_to_the_leader() {
+fn replicatefrom_selects_upstream_or_falls_back_to_leader() {
     let upstream = |mut situation: Situation| {
         situation.decide();
         situation.asked.iter().find_map(|ask| match ask {
@@ -67,31 +67,32 @@ fn replicatefrom_names_the_upstream_and_falls_back_to_the_leader() {
     };
     let cascading = |name| Situation::replica().led_by("b").tagged("replicatefrom", json!(name));
     assert_eq!(upstream(cascading("c")).as_deref(), Some("c"));
-    assert_eq!(upstream(cascading("a")).as_deref(), Some("b"), "never myself");
+    assert_eq!(upstream(cascading("a")).as_deref(), Some("b"), "a node never follows itself");
     assert_eq!(upstream(cascading("gone")).as_deref(), Some("b"));
 }
 
+/// Must hold: case 14
 #[test]
-fn hard_case_14_a_leader_without_a_member_key_is_followed_as_before() {
+fn replica_keeps_following_leader_without_member_key() {
     let mut situation = Situation::replica().led_by("b");
     situation.view.members.retain(|member| member.name != "b");
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
-    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::FollowByReload(_))), "it goes on streaming");
+    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::FollowByReload(_))), "the replica keeps its upstream");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
 /// Must hold: P14-9
 #[test]
-fn nostream_follows_nobody() {
+fn nostream_replica_has_no_upstream_or_slot() {
     let mut situation = Situation::replica().led_by("b").tagged("nostream", json!(true));
     situation.decide();
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::RecoveryDiff(plan) if plan.upstream.is_none() && plan.slot.is_none())));
 }
 
 #[test]
-fn a_diverged_replica_is_rewound() {
+fn diverged_replica_is_rewound() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged();
@@ -100,9 +101,9 @@ fn a_diverged_replica_is_rewound() {
     assert_eq!(decision.state.repair.rewind, RewindState::Need);
 }
 
-/// Must hold: P13-5
+/// Must hold: P13-5, case 53
 #[test]
-fn hard_case_53_w2_not_before_the_leader_has_finished_its_checkpoint() {
+fn rewind_waits_for_leader_checkpoint() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.repair.rewind = RewindState::Need;
     for member in &mut situation.view.members {
@@ -113,12 +114,12 @@ fn hard_case_53_w2_not_before_the_leader_has_finished_its_checkpoint() {
     let decision = situation.decide();
     assert_eq!(decision.message, "Waiting for checkpoint on b before rewind");
     assert_eq!(decision.task, None);
-    assert!(decision.watch_members, "the loop wakes when the leader says so");
+    assert!(decision.watch_members, "the loop wakes when the leader's member key changes");
 }
 
 /// Must hold: P13-4
 #[test]
-fn what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so() {
+fn unrewindable_replica_is_reinitialized_if_configured() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.repair.rewind = RewindState::Need;
     situation.obs.rewind_policy.can_rewind = false;
@@ -127,8 +128,9 @@ fn what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so() {
     assert_eq!(situation.line(), "reinitializing due to diverged timelines");
 }
 
+/// Must hold: case 51
 #[test]
-fn hard_case_51_the_check_waits_for_a_leader_that_is_a_primary_by_its_own_word() {
+fn divergence_check_waits_until_leader_publishes_primary_role() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.repair.rewind = RewindState::Check;
     for member in &mut situation.view.members {
@@ -141,15 +143,16 @@ fn hard_case_51_the_check_waits_for_a_leader_that_is_a_primary_by_its_own_word()
 
 /// Must hold: X14
 #[test]
-fn x14_an_unreadable_history_leaves_the_question_open() {
+fn unreadable_history_leaves_divergence_check_pending() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged().map(|facts| DivergenceFacts { leader_history: None, ..facts });
     assert_eq!(situation.decide().state.repair.rewind, RewindState::Check);
 }
 
+/// Must hold: case 57
 #[test]
-fn hard_case_57_f12_the_same_leader_on_a_new_timeline_is_a_reason_to_compare() {
+fn new_timeline_of_same_leader_triggers_divergence_check() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.timelines.own = Some(Timeline(1));
     for member in &mut situation.view.members {
@@ -161,7 +164,7 @@ fn hard_case_57_f12_the_same_leader_on_a_new_timeline_is_a_reason_to_compare() {
 
 /// The archive may get the leader's timeline late, or have a timeline that the leader is not on.
 #[test]
-fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_in_every_cycle() {
+fn timeline_is_read_every_cycle_without_wal_receiver() {
     let mut situation = Situation::replica().led_by("b").tagged("nostream", json!(true));
     if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
         standby.received_timeline = None;
@@ -177,9 +180,10 @@ fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_in_every_cycle() {
     }
 }
 
+/// The leader's timeline is not newer than the standby's.
 /// Must hold: X25
 #[test]
-fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_followed() {
+fn standby_compares_histories_before_following_leader() {
     let follows = |decision: &Decision| {
         deeds(decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.upstream.is_some()))
     };
@@ -193,25 +197,25 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
         }
         situation
     };
-    // Not promoted yet: it has nothing for us, and what it will have is to be seen.
+    // The leader is not promoted yet. It has no WAL for this standby, and its next timeline is unknown.
     let waiting = led_on(1, "replica").decide();
     assert!(!follows(&waiting) && waiting.watch_members && waiting.state.repair.rewind == RewindState::Check);
-    assert!(deeds(&waiting).contains(&&Command::FollowByReload(plan_nobody())), "it disconnects from its former upstream");
+    assert!(deeds(&waiting).contains(&&Command::FollowByReload(plan_nobody())), "the standby disconnects from its former upstream");
     assert_eq!(waiting.message, "not following b yet: it is on an older timeline, and the timelines cannot be compared now");
-    // An agent that has just begun asks its server for the timeline first.
-    let mut begun = led_on(1, "replica");
-    (begun.state.timelines.own, begun.own_timeline) = (None, Some(Timeline(2)));
-    if let Monitor::Standby(standby) = &mut begun.obs.server.monitor {
+    // An agent that has just started first reads the timeline from its server.
+    let mut new_agent = led_on(1, "replica");
+    (new_agent.state.timelines.own, new_agent.own_timeline) = (None, Some(Timeline(2)));
+    if let Monitor::Standby(standby) = &mut new_agent.obs.server.monitor {
         standby.received_timeline = None;
     }
-    assert!(!follows(&begun.decide()));
-    // Its timeline 2 is another one.
-    let mut namesake = led_on(2, "primary");
-    namesake.obs.rewind_policy.rebuild_diverged = true;
-    namesake.divergence =
+    assert!(!follows(&new_agent.decide()));
+    // The leader's timeline 2 is a different timeline with the same ID.
+    let mut collision = led_on(2, "primary");
+    collision.obs.rewind_policy.rebuild_diverged = true;
+    collision.divergence =
         diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(TimelineCollision::BeganOtherwise), ..facts });
-    assert_eq!(namesake.line(), "reinitializing due to diverged timelines");
-    // It does not answer, or its timeline is newer: the standby follows.
+    assert_eq!(collision.line(), "reinitializing due to diverged timelines");
+    // The comparison gets no response, or the leader's timeline is newer. The standby follows in both cases.
     assert!(follows(&led_on(2, "primary").decide()));
     assert!(follows(&led_on(3, "replica").decide()));
 }
@@ -225,19 +229,20 @@ fn paused_replay_is_resumed() {
     assert!(deeds(&situation.decide()).contains(&&Command::ResumeReplay));
 }
 
-/// Its timeline 2 and the leader's have nothing in common but the number.
+/// The node's timeline 2 and the leader's share only their ID.
+/// Must hold: case 58
 #[test]
-fn hard_case_58_a_node_with_another_timeline_of_the_same_number_follows_nobody() {
-    let namesake = || {
+fn timeline_id_collision_stops_standby_until_reinitialized() {
+    let collision = || {
         diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(TimelineCollision::BeganOtherwise), ..facts })
     };
     let mut running = Situation::replica().led_by("b");
     running.state.repair.rewind = RewindState::Check;
-    running.divergence = namesake();
+    running.divergence = collision();
     let decision = running.decide();
     assert_eq!(decision.message, "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader");
     assert_eq!((deeds(&decision), decision.state.repair.rewind), (vec![&Command::StopImmediately], RewindState::Failed));
-    // It stays down, and nothing is tried again and again.
+    // The server stays down, and the agent does not retry.
     let mut stopped = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
     stopped.state = decision.state;
     assert_eq!(stopped.decide().task, None);
@@ -246,8 +251,9 @@ fn hard_case_58_a_node_with_another_timeline_of_the_same_number_follows_nobody()
     assert_eq!(running.line(), "reinitializing due to diverged timelines");
 }
 
+/// Must hold: case 59
 #[test]
-fn hard_case_59_a_diverged_standby_that_cannot_start_is_rewound() {
+fn diverged_standby_that_cannot_start_is_rewound() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.state = ServerState::Starting;
     situation.obs.server.monitor = Monitor::NotAsked;
@@ -258,7 +264,7 @@ fn hard_case_59_a_diverged_standby_that_cannot_start_is_rewound() {
 
 /// The agent never saw this server's timeline, and the leader may have been promoted again meanwhile.
 #[test]
-fn a_standby_that_goes_on_starting_is_compared_with_the_leader_now_and_then() {
+fn standby_stuck_starting_is_checked_for_divergence_periodically() {
     let is_compared = |periods: u32, paused: bool| {
         let mut situation = Situation::replica().led_by("b");
         situation.obs.server.state = ServerState::Starting;
@@ -271,11 +277,11 @@ fn a_standby_that_goes_on_starting_is_compared_with_the_leader_now_and_then() {
     };
     let compared: Vec<u32> = (0..15).filter(|periods| is_compared(*periods, false)).collect();
     assert_eq!(compared, [6, 12]);
-    assert!(!is_compared(6, true), "in maintenance mode nobody minds");
+    assert!(!is_compared(6, true), "the check is skipped in maintenance mode");
 }
 
 #[test]
-fn the_first_cycle_on_an_adopted_standby_compares_histories_and_calls_on_start() {
+fn adopting_standby_triggers_divergence_check_and_on_start() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.server.managed = false;
     let decision = situation.decide();
@@ -287,29 +293,30 @@ fn the_first_cycle_on_an_adopted_standby_compares_histories_and_calls_on_start()
 
 /// Must hold: X10
 #[test]
-fn x10_a_promotion_under_way_stops_when_somebody_else_leads() {
+fn promotion_in_progress_stops_when_another_node_leads() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.role = Role::Promoted;
     let decision = situation.decide();
     assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
-    assert!(!deeds(&decision).contains(&&Command::SetRole(Role::Replica)), "the mark of the promotion stays until it is stopped");
+    assert!(!deeds(&decision).contains(&&Command::SetRole(Role::Replica)), "the role stays `promoted` until the server has stopped");
 }
 
 /// Must hold: X25
 #[test]
-fn a_standby_that_is_still_starting_disconnects_from_a_former_leader() {
+fn starting_standby_disconnects_from_former_leader() {
     let disconnects = |state, diff| {
         let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
         (situation.obs.server.state, situation.obs.server.since, situation.recovery_diff) = (state, situation.now, diff);
         deeds(&situation.decide()).contains(&&Command::FollowByReload(plan_nobody()))
     };
     assert!(disconnects(ServerState::Starting, RecoveryDiff::Reload));
-    assert!(!disconnects(ServerState::Starting, RecoveryDiff::None), "it already follows the leader");
+    assert!(!disconnects(ServerState::Starting, RecoveryDiff::None), "the standby already follows the leader");
     assert!(!disconnects(ServerState::Stopping, RecoveryDiff::Reload), "the task is still changing the data directory");
 }
 
+/// The standby's upstream does not change.
 #[test]
-fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstream_stays() {
+fn standby_on_newer_timeline_than_leader_is_rewound() {
     let mut situation = Situation::replica().led_by("b");
     situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(2)));
     situation.state.timelines.own = Some(Timeline(3));
@@ -319,7 +326,7 @@ fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstre
 
 /// Must hold: X25
 #[test]
-fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
+fn refused_comparison_does_not_clear_earlier_divergence() {
     let waits = |diverged_from: Option<&str>| {
         let mut situation = Situation::replica().led_by("b");
         (situation.recovery_diff, situation.state.timelines.own) = (RecoveryDiff::Reload, Some(Timeline(2)));
@@ -336,7 +343,7 @@ fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
 /// A standby that is only waiting for WAL has a position. It may need the leader to finish starting.
 /// Must hold: X25
 #[test]
-fn a_comparison_that_fails_during_crash_recovery_is_no_refusal() {
+fn failed_comparison_during_crash_recovery_delays_following() {
     let waits = |control_state: &str| {
         let mut situation = Situation::replica().led_by("b").control_state(control_state);
         (situation.obs.server.state, situation.obs.server.monitor) = (ServerState::Starting, Monitor::NotAsked);
@@ -350,10 +357,10 @@ fn a_comparison_that_fails_during_crash_recovery_is_no_refusal() {
     assert_eq!(["in production", "in crash recovery", "in archive recovery"].map(waits), [true, true, false]);
 }
 
-/// The WAL receiver is still connected to `b`, which has fallen silent. The comparison with the leader fails.
+/// The WAL receiver is still connected to the unresponsive `b`. A new leader has the same timeline ID, and the comparison with it fails.
 /// Must hold: X25
 #[test]
-fn streaming_from_a_former_leader_proves_nothing_about_another_primary_with_its_timeline_id() {
+fn streaming_from_former_leader_does_not_validate_new_leader() {
     let streaming_under = |leader: &str| {
         let mut situation = Situation::replica().led_by(leader);
         situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(2)));
@@ -373,7 +380,7 @@ fn streaming_from_a_former_leader_proves_nothing_about_another_primary_with_its_
 
 /// Must hold: X25
 #[test]
-fn a_cascading_standby_is_compared_with_every_new_leader() {
+fn cascading_standby_is_compared_with_every_new_leader() {
     let mut situation = Situation::replica().led_by("b").tagged("replicatefrom", json!("c"));
     situation.divergence = diverged();
     situation.state.cluster.last_locked_view = Some(situation.view.clone().into());
@@ -382,9 +389,10 @@ fn a_cascading_standby_is_compared_with_every_new_leader() {
     assert_eq!(situation.line(), "running pg_rewind from b");
 }
 
+/// The lock is free, and the standby's timeline has not been compared with a leader's.
 /// Must hold: X25
 #[test]
-fn without_a_leader_a_cascading_standby_does_not_connect_to_a_timeline_in_doubt() {
+fn cascading_standby_on_unverified_timeline_does_not_connect() {
     let connects = |timeline| {
         let mut situation = Situation::replica().tagged("replicatefrom", json!("c")).tagged("nofailover", json!(true));
         (situation.recovery_diff, situation.state.timelines.own) = (RecoveryDiff::Reload, Some(Timeline(timeline)));
@@ -396,7 +404,7 @@ fn without_a_leader_a_cascading_standby_does_not_connect_to_a_timeline_in_doubt(
 
 /// Must hold: X32
 #[test]
-fn a_crashed_standby_is_compared_again_before_single_user_recovery() {
+fn crashed_standby_is_rechecked_before_single_user_recovery() {
     let task = |divergence| {
         let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
         (situation.state.repair.rewind, situation.divergence) = (RewindState::Need, divergence);

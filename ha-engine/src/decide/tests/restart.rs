@@ -14,8 +14,8 @@ use crate::types::observation::{Postmaster, TaskKind};
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 use crate::types::severity::Severity;
 
-/// A restart planned so many seconds from now, when the postmaster of the situation was running.
-fn planned(mut situation: Situation, seconds: i64, filters: Value) -> Situation {
+/// Schedules a restart `seconds` from now, as if it was requested while the situation's postmaster was running.
+fn with_scheduled_restart(mut situation: Situation, seconds: i64, filters: Value) -> Situation {
     let at = jiff::Timestamp::from_second(situation.wall.as_second() + seconds).expect("in range");
     let filters: Map<String, Value> = filters.as_object().cloned().expect("an object");
     situation.state.server.scheduled_restart =
@@ -29,12 +29,12 @@ fn leader() -> Situation {
 
 /// Must hold: X15
 #[test]
-fn x15_a_scheduled_restart_waits_by_a_timer_and_renews_the_lock_meanwhile() {
-    let far = planned(leader(), 100, json!({})).decide();
+fn scheduled_restart_waits_on_timer_while_lock_is_renewed() {
+    let far = with_scheduled_restart(leader(), 100, json!({})).decide();
     assert!(says(&far, Severity::Info, "Awaiting restart at 2027-01-15T08:01:40+00:00 (in 100 seconds)"));
     assert_eq!((far.wake_at, far.task), (None, None));
 
-    let mut soon = planned(leader(), 4, json!({}));
+    let mut soon = with_scheduled_restart(leader(), 4, json!({}));
     let decision = soon.decide();
     assert_eq!(decision.wake_at, Some(soon.now + Duration::from_secs(4)));
     assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_some());
@@ -42,11 +42,11 @@ fn x15_a_scheduled_restart_waits_by_a_timer_and_renews_the_lock_meanwhile() {
 }
 
 #[test]
-fn a_restart_that_is_due_is_begun_once_on_a_leader_and_on_a_replica() {
+fn due_restart_runs_once_on_leader_and_replica() {
     for situation in [leader(), Situation::replica().led_by("b")] {
         for late in [0, -15] {
             let fresh = Situation { view: situation.view.clone(), obs: situation.obs.clone(), ..Situation::primary() };
-            let mut due = planned(fresh, late, json!({"timeout": 77}));
+            let mut due = with_scheduled_restart(fresh, late, json!({"timeout": 77}));
             due.state.cluster.last_locked_view = Some(std::sync::Arc::new(due.view.clone()));
             let decision = due.decide();
             assert_eq!(decision.message, "restart initiated");
@@ -59,10 +59,10 @@ fn a_restart_that_is_due_is_begun_once_on_a_leader_and_on_a_replica() {
 }
 
 #[test]
-fn a_restart_that_cannot_be_meant_any_more_is_dropped_and_says_so() {
-    let stale = planned(leader(), -16, json!({})).decide();
+fn stale_or_superseded_restart_is_dropped_and_logged() {
+    let stale = with_scheduled_restart(leader(), -16, json!({})).decide();
     assert!(says(&stale, Severity::Warning, "Found a stale restart value, cleaning up:"));
-    let mut other = planned(leader(), 100, json!({}));
+    let mut other = with_scheduled_restart(leader(), 100, json!({}));
     other.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 };
     let restarted = other.decide();
     assert!(says(&restarted, Severity::Info, "Cancelling scheduled restart: postgres restart has already happened at 2"));
@@ -73,9 +73,9 @@ fn a_restart_that_cannot_be_meant_any_more_is_dropped_and_says_so() {
 }
 
 #[test]
-fn a_restart_whose_conditions_do_not_hold_when_it_is_due_is_dropped() {
+fn due_restart_with_unmet_conditions_is_dropped() {
     for filters in [json!({"role": "replica"}), json!({"restart_pending": true}), json!({"postgres_version": "15.0"})] {
-        let mut situation = planned(leader(), 0, filters.clone());
+        let mut situation = with_scheduled_restart(leader(), 0, filters.clone());
         situation.obs.server_version = Some(150_018);
         let decision = situation.decide();
         assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_none(), "{filters}");
@@ -84,7 +84,7 @@ fn a_restart_whose_conditions_do_not_hold_when_it_is_due_is_dropped() {
 }
 
 #[test]
-fn a_restart_is_neither_run_nor_dropped_in_pause_during_a_task_or_without_a_leader() {
+fn restart_stays_scheduled_while_paused_busy_or_leaderless() {
     let unlocked = Situation::replica().tagged("nofailover", json!(true));
     for situation in [leader().paused(), leader().busy(TaskKind::Other), unlocked] {
         for due in [0, -1000] {
@@ -95,7 +95,7 @@ fn a_restart_is_neither_run_nor_dropped_in_pause_during_a_task_or_without_a_lead
                 state: situation.state.clone(),
                 ..Situation::primary()
             };
-            let mut waiting = planned(fresh, due, json!({}));
+            let mut waiting = with_scheduled_restart(fresh, due, json!({}));
             let decision = waiting.decide();
             assert!(!matches!(decision.task, Some(Task::Restart { .. })), "{}", decision.message);
             assert!(decision.state.server.scheduled_restart.is_some(), "{}", decision.message);
@@ -103,7 +103,7 @@ fn a_restart_is_neither_run_nor_dropped_in_pause_during_a_task_or_without_a_lead
     }
 }
 #[test]
-fn every_condition_of_a_restart_has_its_refusal() {
+fn each_unmet_restart_condition_has_own_message() {
     let plain = Situation::primary().obs.server;
     let mut pending = plain.clone();
     pending.pending_restart.insert("max_connections".to_owned(), PendingRestart { old_value: "50".into(), new_value: "60".into() });
@@ -122,8 +122,9 @@ fn every_condition_of_a_restart_has_its_refusal() {
 }
 
 /// The leader changes before the time of a scheduled switchover.
+/// Must hold: case 85
 #[test]
-fn hard_case_85_a_scheduled_switchover_of_a_former_leader_is_cleared_when_it_is_due() {
+fn scheduled_switchover_of_former_leader_is_cleared_when_due() {
     let mut situation = leader().requested(Some("b"), None);
     if let Some(key) = &mut situation.view.failover {
         key.request.scheduled_at = Some(ScheduledTime::new(situation.wall, Offset::UTC));
@@ -134,10 +135,10 @@ fn hard_case_85_a_scheduled_switchover_of_a_former_leader_is_cleared_when_it_is_
 }
 
 #[test]
-fn a_restart_that_came_due_during_another_restart_is_carried_out() {
+fn restart_due_during_another_restart_runs_afterwards() {
     for (running_for, expected) in [(1, true), (600, false)] {
-        let mut situation = planned(leader(), -700, json!({}));
-        situation.state.server.scheduled_restart.as_mut().expect("planned").postmaster_started_at = None;
+        let mut situation = with_scheduled_restart(leader(), -700, json!({}));
+        situation.state.server.scheduled_restart.as_mut().expect("a restart is scheduled").postmaster_started_at = None;
         situation.obs.server.since = situation.now;
         situation.now = situation.now + Duration::from_secs(running_for);
         situation.renewal = Ok(dcs_core::Renewal::Renewed(dcs_core::LeaderLease::granted(situation.now, situation.cfg.ttl)));
@@ -146,8 +147,8 @@ fn a_restart_that_came_due_during_another_restart_is_carried_out() {
 }
 
 #[test]
-fn a_restart_for_pending_settings_waits_until_they_are_applied() {
-    let mut situation = planned(leader(), 0, json!({"restart_pending": true}));
+fn restart_for_pending_settings_waits_for_reload() {
+    let mut situation = with_scheduled_restart(leader(), 0, json!({"restart_pending": true}));
     situation.input.settings_pending = true;
     let decision = situation.decide();
     assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_some());

@@ -12,8 +12,8 @@ use crate::decide::upstream::clone_node;
 use crate::types::observation::{Monitor, PeerAnswer, STREAMING};
 use crate::types::severity::Severity;
 
-/// Puts `a`, `b` and `c` into the sites that the letters name; `-` is none.
-fn placed(mut situation: Situation, sites: &str) -> Situation {
+/// Assigns sites to `a`, `b` and `c`, one letter of `sites` each. `-` means no site.
+fn with_sites(mut situation: Situation, sites: &str) -> Situation {
     for (member, site) in situation.view.members.iter_mut().zip(sites.chars()).filter(|(_, site)| *site != '-') {
         member.record.other.insert("site".to_owned(), json!(site));
     }
@@ -26,8 +26,8 @@ fn wins(situation: &mut Situation) -> bool {
 }
 
 #[test]
-fn among_equal_positions_the_site_counts_before_the_priority() {
-    // The sites of `a` and `b`, the current and the requested one, the position and the priority of `b`, and whether `a` wins.
+fn site_outranks_priority_at_equal_positions() {
+    // The sites of `a` and `b`, the current site, the requested site, the position and priority of `b`, and whether `a` wins.
     for (sites, current, requested, position, priority, expected) in [
         ("yx", "x", None, 1000, 1, false),
         ("-x", "x", None, 1000, 1, false),
@@ -43,7 +43,7 @@ fn among_equal_positions_the_site_counts_before_the_priority() {
     ] {
         let PeerAnswer::Status(mut status) = standby_answer(position) else { unreachable!("a status") };
         status.tags.0.insert("failover_priority".to_owned(), json!(priority));
-        let mut situation = placed(Situation::replica().peer("b", PeerAnswer::Status(status)), sites);
+        let mut situation = with_sites(Situation::replica().peer("b", PeerAnswer::Status(status)), sites);
         if requested.is_some() {
             situation = situation.requested(Some("c"), None);
         }
@@ -53,8 +53,8 @@ fn among_equal_positions_the_site_counts_before_the_priority() {
 }
 
 #[test]
-fn the_preferred_site_cannot_keep_the_cluster_without_a_leader() {
-    let mut situation = placed(Situation::replica().peer("b", standby_answer(1000)), "yx");
+fn site_preference_expires_after_one_ttl_without_leader() {
+    let mut situation = with_sites(Situation::replica().peer("b", standby_answer(1000)), "yx");
     situation.state.sites.named.current = Some("x".to_owned());
     situation.state.lock.free_since = Some(situation.now);
     situation.now = situation.now + situation.cfg.ttl;
@@ -63,10 +63,10 @@ fn the_preferred_site_cannot_keep_the_cluster_without_a_leader() {
 }
 
 #[test]
-fn a_clone_comes_from_the_own_site_if_possible() {
+fn clone_prefers_source_in_same_site() {
     // `b` leads, and `c` is tagged `clonefrom`.
     for (sites, expected) in [("xxx", "c"), ("xyx", "c"), ("xxy", "b"), ("xyz", "c"), ("-xx", "c"), ("--x", "c")] {
-        let mut situation = placed(Situation::replica().led_by("b"), sites);
+        let mut situation = with_sites(Situation::replica().led_by("b"), sites);
         situation.view.members[2].record.tags.0.insert("clonefrom".to_owned(), json!(true));
         let source = clone_node(&situation.view, &"a".into(), situation.state.sites.own.as_deref(), 0).expect("a source");
         assert_eq!(source.0.name, expected, "{sites}");
@@ -74,7 +74,7 @@ fn a_clone_comes_from_the_own_site_if_possible() {
 }
 
 #[test]
-fn a_topology_without_a_second_site_is_reported() {
+fn topology_without_second_site_is_reported() {
     for (mode, sites, problem) in [
         (true, "xxx", Some("no other site has a member without the tag nosync; commits wait")),
         (true, "x--", Some("no other site has a member without the tag nosync; commits wait")),
@@ -82,7 +82,7 @@ fn a_topology_without_a_second_site_is_reported() {
         (false, "xyz", Some("synchronous_mode is off; commits are acknowledged without a second site")),
         (true, "xxy", None),
     ] {
-        let mut situation = placed(Situation::primary().led_by("a"), sites);
+        let mut situation = with_sites(Situation::primary().led_by("a"), sites);
         situation.cfg = global(json!({"synchronous_mode": mode, "synchronous_mode_strict": true, "quorate": {"sync_second_site": true}}));
         let line = problem.map(|problem| format!("quorate.sync_second_site cannot be satisfied: {problem}"));
         let reported = situation.decide().journal.into_iter().map(|record| record.what).find(|what| what.contains("site"));
@@ -91,9 +91,10 @@ fn a_topology_without_a_second_site_is_reported() {
 }
 
 #[test]
-fn the_race_backs_off_while_the_former_leader_still_sends_wal() {
-    // Seconds since the lock is free, seconds since the last WAL, whether it streams, a named candidate, and whether it backs off.
-    for (free_for, silent_for, streams, candidate, backs_off) in [
+fn election_backs_off_while_former_leader_sends_wal() {
+    // The seconds since the lock became free, the seconds since the last WAL arrived, whether the standby is streaming, the requested
+    // candidate, and whether the standby backs off.
+    for (free_for, idle_for, streams, candidate, backs_off) in [
         (9, 20, false, None, true),
         (10, 20, false, None, false),
         (30, 2, true, None, true),
@@ -110,14 +111,14 @@ fn the_race_backs_off_while_the_former_leader_still_sends_wal() {
         let (start, seconds) = (situation.now, Duration::from_secs);
         situation.now = start + seconds(100);
         situation.state.lock.free_since = Some(start + seconds(100 - free_for));
-        situation.state.replication.last_advance = Some((Lsn(1000), start + seconds(100 - silent_for)));
+        situation.state.replication.last_advance = Some((Lsn(1000), start + seconds(100 - idle_for)));
         let Monitor::Standby(standby) = &mut situation.obs.server.monitor else { unreachable!("a standby") };
         standby.replication_state = streams.then(|| STREAMING.to_owned());
         let found = situation.decide().journal.iter().any(|record| record.what.contains("primary_race_backoff"));
         assert_eq!(
             (found, situation.asked.contains(&crate::decide::state::action::Ask::AcquireLock)),
             (backs_off, !backs_off),
-            "{free_for} {silent_for}"
+            "{free_for} {idle_for}"
         );
     }
     let mut just_started = Situation::replica();
@@ -126,7 +127,7 @@ fn the_race_backs_off_while_the_former_leader_still_sends_wal() {
 }
 
 #[test]
-fn a_member_whose_name_postgresql_changes_is_reported() {
+fn member_name_unusable_for_synchronous_standby_is_reported() {
     for name in ["x".repeat(64), "münchen".to_owned()] {
         let mut situation = Situation::primary().led_by("a");
         situation.cfg = global(json!({"synchronous_mode": true}));

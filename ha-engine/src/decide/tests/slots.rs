@@ -14,8 +14,8 @@ use crate::types::observation::{Postmaster, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
 
-/// The leader `a` with the slots of `b`, `c` and of `gone`, which is a member no more and is retained.
-fn leader_with_a_retained_slot() -> Situation {
+/// Returns the leader `a` with slots for `b`, `c` and `gone`. `gone` is no longer a member, and its slot is retained.
+fn leader_with_retained_slot() -> Situation {
     let mut situation = Situation::primary().led_by("a");
     situation.state.repair.rewind = RewindState::Checkpoint;
     situation.obs.server.slots = Some(["b", "c", "gone"].map(slot).to_vec());
@@ -38,7 +38,7 @@ fn plan(decision: &Decision) -> Option<&SlotPlan> {
     })
 }
 
-/// Cycles once; the store then shows what was written.
+/// Runs one cycle, keeps its state, and copies the status that it wrote into the view.
 fn cycle(situation: &mut Situation) -> Decision {
     let decision = situation.decide();
     situation.view.status = written(&decision).clone();
@@ -46,28 +46,29 @@ fn cycle(situation: &mut Situation) -> Decision {
     decision
 }
 
-/// An agent that was restarted while its server went on.
-/// Must hold: X18
+/// The agent was restarted while its server kept running.
+/// Must hold: X18, case 47
 #[test]
-fn hard_case_47_x18_a_restarted_agent_of_the_leader_keeps_server_lock_and_the_slots_of_absent_members() {
-    let mut situation = leader_with_a_retained_slot();
+fn restarted_leader_agent_keeps_server_lock_and_retained_slots() {
+    let mut situation = leader_with_retained_slot();
     situation.state = Memory::default().into();
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
     assert!(decision.state.lock.lease.is_some());
     assert_eq!(decision.task, None);
-    let touching: Vec<_> =
+    let changes: Vec<_> =
         deeds(&decision).into_iter().filter(|command| !matches!(command, Command::Call(_) | Command::CheckpointAfterPromotion)).collect();
-    assert_eq!(touching, Vec::<&Command>::new(), "no slot is made or dropped, no role is changed");
+    assert_eq!(changes, Vec::<&Command>::new(), "no slot is created or dropped, and the role does not change");
     let status = written(&decision);
     assert_eq!(status.retain_slots, ["a", "b", "c", "gone"]);
     assert_eq!(status.slots.as_ref().and_then(|slots| slots.get("gone")), Some(&Lsn(500)));
 }
 
+/// Later cycles do not restart the timer.
 /// Must hold: X18
 #[test]
-fn x18_the_clock_of_an_absent_members_slot_starts_with_the_first_view_and_is_not_started_again() {
-    let mut situation = leader_with_a_retained_slot();
+fn retention_timer_of_absent_member_starts_at_first_view() {
+    let mut situation = leader_with_retained_slot();
     situation.state = Memory::default().into();
     situation.cfg.member_slots_ttl = Duration::from_secs(60);
     let begin = situation.now;
@@ -86,8 +87,8 @@ fn x18_the_clock_of_an_absent_members_slot_starts_with_the_first_view_and_is_not
 }
 
 #[test]
-fn the_clock_of_a_present_members_slot_starts_when_it_goes() {
-    let mut situation = leader_with_a_retained_slot();
+fn retention_timer_starts_when_member_was_last_seen() {
+    let mut situation = leader_with_retained_slot();
     situation.cfg.member_slots_ttl = Duration::from_secs(60);
     let begin = situation.now;
     cycle(&mut situation);
@@ -96,25 +97,25 @@ fn the_clock_of_a_present_members_slot_starts_when_it_goes() {
     situation.view.members.retain(|member| member.name != "c");
     situation.now = begin + Duration::from_secs(100);
     cycle(&mut situation);
-    assert_eq!(situation.view.status.retain_slots, ["a", "b", "c"], "`gone` was seen last at 0 s, c at 50 s");
+    assert_eq!(situation.view.status.retain_slots, ["a", "b", "c"], "`gone` was last seen at 0 s, and c at 50 s");
     situation.now = begin + Duration::from_secs(110);
     cycle(&mut situation);
     assert_eq!(situation.view.status.retain_slots, ["a", "b"]);
 }
 
 #[test]
-fn taking_the_lock_starts_the_clocks_of_all_retained_slots_anew() {
+fn taking_lock_restarts_all_retention_timers() {
     let mut situation = Situation::replica();
     situation.view.status.retain_slots = vec!["gone".to_owned()];
     situation.state.retain_slots_seen.insert("gone".to_owned(), dcs_core::Moment::ZERO);
     situation.acquisition = Ok(Acquisition::Won(lease()));
     let decision = situation.decide();
-    assert_eq!(decision.state.retain_slots_seen.get("gone"), Some(&situation.now), "the former leader may have seen it a moment ago");
+    assert_eq!(decision.state.retain_slots_seen.get("gone"), Some(&situation.now), "the former leader may have just seen the member");
 }
 
 #[test]
-fn a_leader_that_cannot_see_its_slots_keeps_what_was_told_of_them() {
-    let mut situation = leader_with_a_retained_slot();
+fn leader_keeps_published_slots_when_it_cannot_read_them() {
+    let mut situation = leader_with_retained_slot();
     situation.state = Memory::default().into();
     situation.view.status.slots = Some([("gone".to_owned(), Lsn(400))].into());
     situation.obs.server.slots = None;
@@ -124,20 +125,19 @@ fn a_leader_that_cannot_see_its_slots_keeps_what_was_told_of_them() {
     assert_eq!(situation.obs.server.role, Role::Primary);
 }
 
-fn tags(situation: &mut Situation, name: &str, tag: &str) {
+fn add_tag(situation: &mut Situation, name: &str, tag: &str) {
     for member in situation.view.members.iter_mut().filter(|member| member.name == name) {
         member.record.tags.0.insert(tag.to_owned(), json!(true));
     }
 }
 
-fn names(status: &Status) -> Vec<(&str, u64)> {
+fn slot_positions(status: &Status) -> Vec<(&str, u64)> {
     status.slots.iter().flatten().map(|(name, lsn)| (name.as_str(), lsn.0)).collect()
 }
 
-/// The slots that the leader publishes.
 #[test]
-fn the_leader_tells_of_the_slots_that_it_manages_and_of_its_own() {
-    let mut situation = leader_with_a_retained_slot();
+fn leader_publishes_managed_slots_and_own_position() {
+    let mut situation = leader_with_retained_slot();
     let ls = json!({"type": "logical", "database": "postgres", "plugin": "pgoutput"});
     situation.cfg = global(json!({"slots": {"ps": null, "ls": ls, "other": ls}, "ignore_slots": [{"name": "foreign"}]}));
     let mut other = logical("other");
@@ -147,50 +147,51 @@ fn the_leader_tells_of_the_slots_that_it_manages_and_of_its_own() {
     let decision = situation.decide();
     let status = written(&decision);
     assert_eq!(status.last_lsn, Lsn(1000));
-    assert_eq!(names(status), [("a", 1000), ("b", 500), ("gone", 500), ("ls", 600), ("other", 600), ("ps", 500)]);
-    assert_eq!(status.retain_slots, ["a", "b", "c", "gone"], "a slot that is just not there is still its member's");
+    assert_eq!(slot_positions(status), [("a", 1000), ("b", 500), ("gone", 500), ("ls", 600), ("other", 600), ("ps", 500)]);
+    assert_eq!(status.retain_slots, ["a", "b", "c", "gone"], "a member's slot stays retained while it is temporarily missing");
 }
 
 #[test]
-fn without_a_time_to_live_only_permanent_slots_are_told_and_none_is_retained() {
+fn zero_slot_ttl_publishes_only_permanent_slots_and_retains_none() {
     let ls = json!({"type": "logical", "database": "postgres", "plugin": "pgoutput"});
-    for (document, told) in [
+    for (document, published) in [
         (json!({"member_slots_ttl": 0}), vec![]),
         (json!({"member_slots_ttl": 0, "slots": {"ps": null, "ls": ls, "a": null}}), vec![("a", 1000), ("ls", 600), ("ps", 500)]),
     ] {
-        let mut situation = leader_with_a_retained_slot();
+        let mut situation = leader_with_retained_slot();
         situation.cfg = global(document);
         situation.view.status = Status::default();
         situation.obs.server.slots = Some(vec![slot("b"), slot("c"), slot("ps"), logical("ls")]);
         let decision = situation.decide();
-        assert_eq!((names(written(&decision)), written(&decision).retain_slots.len()), (told, 0));
+        assert_eq!((slot_positions(written(&decision)), written(&decision).retain_slots.len()), (published, 0));
     }
 }
 
 #[test]
-fn members_that_do_not_stream_and_permanent_slots_are_not_retained() {
-    let mut situation = leader_with_a_retained_slot();
+fn nostream_members_and_permanent_slots_are_not_retained() {
+    let mut situation = leader_with_retained_slot();
     situation.cfg = global(json!({"slots": {"b": null}}));
     situation.view.status.retain_slots.clear();
-    tags(&mut situation, "c", "nostream");
+    add_tag(&mut situation, "c", "nostream");
     let decision = situation.decide();
     assert_eq!(written(&decision).retain_slots, ["a"]);
 }
 
 #[test]
-fn the_status_is_told_by_leaders_only_and_by_one_of_a_standby_cluster_too() {
-    let tells = |situation: &mut Situation| situation.decide().commands.iter().any(|command| matches!(command, Command::WriteStatus(_)));
-    assert!(!tells(&mut Situation::replica().led_by("b")));
-    assert!(!tells(&mut Situation::replica().led_by("a")), "it is about to be promoted");
+fn only_leader_or_standby_leader_publishes_status() {
+    let publishes =
+        |situation: &mut Situation| situation.decide().commands.iter().any(|command| matches!(command, Command::WriteStatus(_)));
+    assert!(!publishes(&mut Situation::replica().led_by("b")));
+    assert!(!publishes(&mut Situation::replica().led_by("a")), "the node is about to be promoted");
     let mut standby_leader = Situation::replica().led_by("a");
     standby_leader.obs.server.role = Role::StandbyLeader;
-    assert!(tells(&mut standby_leader));
+    assert!(publishes(&mut standby_leader));
 }
 
 /// Must hold: P14-3, SAF21
 #[test]
-fn the_slot_of_an_absent_member_is_kept_everywhere_for_its_time_and_then_dropped_everywhere() {
-    let mut leader = leader_with_a_retained_slot();
+fn absent_member_slot_is_dropped_on_all_nodes_after_ttl() {
+    let mut leader = leader_with_retained_slot();
     leader.cfg.member_slots_ttl = Duration::from_secs(60);
     leader.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
     leader.view.status = Status::default();
@@ -215,18 +216,19 @@ fn the_slot_of_an_absent_member_is_kept_everywhere_for_its_time_and_then_dropped
     assert_eq!(replica(&leader.view.status), Some(1));
 }
 
+/// The slot of a subscription's table synchronization is never dropped.
 #[test]
-fn an_undeclared_slot_is_dropped_only_at_an_inventory_and_a_table_synchronization_slot_never() {
+fn undeclared_slot_is_dropped_only_at_next_inventory() {
     type Event = fn(&mut Situation);
     let events: [(&str, Event, &[&str]); 5] = [
-        ("nothing", |_| {}, &[]),
+        ("no event", |_| {}, &[]),
         ("a member's slot expires", |it| it.view.status.retain_slots.clear(), &["gone"]),
         ("a restart", |it| it.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 }, &["by_hand"]),
-        ("the end of a pause", |it| it.state.cluster.was_paused = true, &["by_hand"]),
+        ("the end of maintenance mode", |it| it.state.cluster.was_paused = true, &["by_hand"]),
         ("a new member", |it| it.view.members.push(super::member("d")), &["by_hand"]),
     ];
     for (what, event, expected) in events {
-        let mut situation = leader_with_a_retained_slot();
+        let mut situation = leader_with_retained_slot();
         situation.state = situation.decide().state;
         situation
             .obs

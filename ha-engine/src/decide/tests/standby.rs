@@ -45,22 +45,22 @@ fn standby_leader() -> Situation {
     situation
 }
 
-/// What is done, without the slots that come and go with everything.
-fn deeds(decision: &Decision) -> Vec<&Command> {
+/// Returns the commands that change something, except for slot maintenance, which accompanies most decisions.
+fn effects_without_slots(decision: &Decision) -> Vec<&Command> {
     super::deeds(decision).into_iter().filter(|command| !matches!(command, Command::MaintainSlots(_))).collect()
 }
 
-fn compared(situation: &Situation) -> Option<FollowPlan> {
+fn compared_plan(situation: &Situation) -> Option<FollowPlan> {
     situation.asked.iter().find_map(|ask| match ask {
         Ask::RecoveryDiff(plan) => Some(plan.clone()),
         _ => None,
     })
 }
 
-/// The plan that the situation's server is compared with, in short: upstream, slot, role, and how many settings it overrides.
+/// Returns a summary of the plan that the server is compared with: its upstream, slot, role and number of overridden settings.
 fn followed(mut situation: Situation) -> Option<(String, Option<String>, Role, usize)> {
     situation.decide();
-    let plan = compared(&situation)?;
+    let plan = compared_plan(&situation)?;
     Some((plan.upstream.map_or_else(|| "nobody".to_owned(), |upstream| upstream.name), plan.slot, plan.role, plan.overrides.len()))
 }
 
@@ -71,7 +71,7 @@ fn expected(upstream: &str, slot: Option<&str>, role: Role, overrides: usize) ->
 const REMOTE: &str = "remote_member:10.0.0.1,10.0.0.2";
 
 #[test]
-fn whom_a_member_of_a_standby_cluster_follows() {
+fn standby_cluster_members_follow_expected_upstream() {
     let leader = expected(REMOTE, Some("dr_1"), Role::StandbyLeader, 3);
     assert_eq!(followed(standby_leader()), leader);
     let cascading = expected("b", Some("a"), Role::Replica, 2);
@@ -81,20 +81,21 @@ fn whom_a_member_of_a_standby_cluster_follows() {
     let nostream = Situation::replica().led_by("b").standby_cluster().tagged("nostream", json!(true));
     assert_eq!(followed(nostream), expected("nobody", None, Role::Replica, 2));
     // While the lock is free, every node follows the remote member. The others may be ahead.
-    let alone = Situation::replica().standby_cluster().peer("b", standby_answer(2000));
-    assert_eq!(followed(alone), expected(REMOTE, Some("dr_1"), Role::Replica, 3));
+    let leaderless = Situation::replica().standby_cluster().peer("b", standby_answer(2000));
+    assert_eq!(followed(leaderless), expected(REMOTE, Some("dr_1"), Role::Replica, 3));
     let mut without_slots = standby_leader();
     without_slots.obs.use_slots = false;
     assert_eq!(followed(without_slots), expected(REMOTE, None, Role::StandbyLeader, 3));
 }
 
+/// A slot is used only if `primary_slot_name` is set. A `restore_command` without a host is enough.
 #[test]
-fn a_slot_is_used_only_where_one_is_named_and_an_archive_alone_is_enough() {
+fn standby_cluster_needs_neither_slot_nor_remote_host() {
     let with = |section: Value| {
         let mut situation = standby_leader();
         situation.cfg = global(json!({"standby_cluster": section}));
         situation.decide();
-        compared(&situation)
+        compared_plan(&situation)
     };
     let plan = with(json!({"host": "10.0.0.1"})).expect("a plan");
     assert_eq!((plan.slot, plan.overrides.len()), (None, 0));
@@ -104,11 +105,12 @@ fn a_slot_is_used_only_where_one_is_named_and_an_archive_alone_is_enough() {
     assert_eq!((archive.upstream, archive.role), (None, Role::StandbyLeader));
     assert_eq!(archive.overrides, [("restore_command".to_owned(), "fetch %f %p".to_owned())]);
 }
+/// Must hold: case 90
 #[test]
-fn hard_case_90_members_of_a_paused_standby_cluster_keep_their_upstream_and_its_leader_keeps_the_lock() {
-    let mut alone = Situation::replica().standby_cluster().paused();
-    assert_eq!(alone.line(), "no action. I am (a)");
-    assert_eq!(compared(&alone), None, "what it streams from is not touched");
+fn paused_standby_cluster_keeps_upstreams_and_leader_lock() {
+    let mut leaderless = Situation::replica().standby_cluster().paused();
+    assert_eq!(leaderless.line(), "no action. I am (a)");
+    assert_eq!(compared_plan(&leaderless), None, "the upstream is not changed");
 
     let mut leader = standby_leader().paused();
     let decision = leader.decide();
@@ -120,21 +122,21 @@ fn hard_case_90_members_of_a_paused_standby_cluster_keep_their_upstream_and_its_
 }
 
 #[test]
-fn the_holder_of_the_lock_leads_without_being_promoted() {
+fn lock_holder_becomes_standby_leader_without_promotion() {
     let mut new = Situation::replica().led_by("a").standby_cluster();
     let decision = new.decide();
     assert_eq!(decision.message, "promoted self to a standby leader because i had the session lock");
     assert_eq!(decision.task, None);
-    assert_eq!(deeds(&decision), [&Command::SetRole(Role::StandbyLeader), &Command::Call(CallbackEvent::RoleChange)]);
+    assert_eq!(effects_without_slots(&decision), [&Command::SetRole(Role::StandbyLeader), &Command::Call(CallbackEvent::RoleChange)]);
 
     let decision = standby_leader().decide();
     assert_eq!(decision.message, LEADING);
-    assert!(deeds(&decision).is_empty());
+    assert!(effects_without_slots(&decision).is_empty());
     assert!(decision.commands.iter().any(|command| matches!(command, Command::WriteStatus(status) if status.last_lsn == Lsn(1000))));
 }
 
 #[test]
-fn who_wins_the_race_becomes_the_standby_leader() {
+fn election_winner_becomes_standby_leader() {
     let mut situation = Situation::replica().standby_cluster().peer("b", standby_answer(1000));
     situation.recovery_diff = RecoveryDiff::Reload;
     // The view that is loaded after the acquisition.
@@ -144,33 +146,34 @@ fn who_wins_the_race_becomes_the_standby_leader() {
     };
     assert!(situation.asked.contains(&Ask::AcquireLock));
     assert_eq!(decision.message, "promoted self to a standby leader by acquiring session lock");
-    assert_eq!(decision.task, None, "nobody is promoted");
+    assert_eq!(decision.task, None, "the server is not promoted");
     assert!(decision.state.lock.lease.is_some());
 }
 
 #[test]
-fn a_standby_leader_that_lost_the_lock_is_a_replica_again() {
+fn standby_leader_becomes_replica_after_losing_lock() {
     let mut situation = Situation::replica().standby_cluster().peer("b", standby_answer(2000));
     situation.obs.server.role = Role::StandbyLeader;
     let decision = situation.decide();
-    assert_eq!(deeds(&decision), [&Command::SetRole(Role::Replica), &Command::Call(CallbackEvent::RoleChange)]);
+    assert_eq!(effects_without_slots(&decision), [&Command::SetRole(Role::Replica), &Command::Call(CallbackEvent::RoleChange)]);
 }
 
 #[test]
-fn a_standby_leader_whose_renewal_is_refused_goes_on_as_a_standby() {
+fn standby_leader_keeps_running_after_refused_renewal() {
     let mut situation = standby_leader();
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "not promoting because failed to update leader lock in DCS");
-    assert!(deeds(&decision).is_empty());
+    assert!(effects_without_slots(&decision).is_empty());
 }
 
 #[test]
-fn the_line_of_a_member_names_the_standby_leader() {
+fn replica_status_line_names_standby_leader() {
     assert_eq!(Situation::replica().led_by("b").standby_cluster().line(), FOLLOWING);
 }
+/// Must hold: case 91
 #[test]
-fn hard_case_91_a_primary_with_the_lock_is_demoted_when_the_cluster_becomes_a_standby_cluster() {
+fn conversion_to_standby_cluster_demotes_primary() {
     let mut situation = Situation::primary().led_by("a").standby_cluster();
     let decision = situation.decide();
     assert_eq!(decision.message, "cannot be a real primary in standby cluster");
@@ -188,30 +191,32 @@ fn hard_case_91_a_primary_with_the_lock_is_demoted_when_the_cluster_becomes_a_st
 
     let mut promoting = Situation::replica().led_by("a").standby_cluster();
     promoting.obs.server.role = Role::Promoted;
-    assert!(matches!(promoting.decide().task, Some(Task::DemoteCluster { .. })), "a promotion that was requested counts");
+    assert!(matches!(promoting.decide().task, Some(Task::DemoteCluster { .. })), "a server being promoted counts as a primary");
 
     let paused = Situation::primary().led_by("a").standby_cluster().paused().decide();
     assert_eq!((paused.message.as_str(), paused.task), ("continue to run as primary without lock", None));
 }
+/// Must hold: case 91
 #[test]
-fn hard_case_91_the_standby_leader_is_promoted_when_the_cluster_stands_alone() {
+fn removing_standby_cluster_section_promotes_standby_leader() {
     let mut situation = standby_leader();
     situation.cfg = global(json!({}));
     let decision = situation.decide();
     assert_eq!(decision.message, "promoted self to leader because I had the session lock");
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
 }
+/// Must hold: case 92
 #[test]
-fn hard_case_92_synchronous_mode_has_no_effect_in_a_standby_cluster() {
+fn synchronous_mode_has_no_effect_in_standby_cluster() {
     let mut document = remote();
     document["synchronous_mode"] = json!(true);
     let mut situation = Situation::replica().peer("b", standby_answer(900));
     situation.cfg = global(document.clone());
-    // Only `c` was synchronous when the cluster was a normal one.
+    // Only `c` was synchronous before the cluster became a standby cluster.
     situation.view.sync.record.leader = Some("b".into());
     situation.view.sync.record.standbys = vec!["c".into()];
     situation.decide();
-    assert!(situation.asked.contains(&Ask::AcquireLock), "nobody is kept out of the race");
+    assert!(situation.asked.contains(&Ask::AcquireLock), "/sync excludes no node from the election");
 
     let mut leader = standby_leader().requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
     leader.cfg = global(document);
@@ -219,16 +224,16 @@ fn hard_case_92_synchronous_mode_has_no_effect_in_a_standby_cluster() {
     leader.view.sync.record.standbys = vec!["c".into()];
     assert_eq!(leader.line(), "switchover: demoting myself");
 
-    let mut left_over = standby_leader();
-    left_over.view.sync.record.leader = Some("b".into());
-    assert_eq!(left_over.line(), LEADING);
-    assert!(left_over.asked.contains(&Ask::DeleteSync(None)), "it would keep this node from being promoted with the cluster");
+    let mut stale_key = standby_leader();
+    stale_key.view.sync.record.leader = Some("b".into());
+    assert_eq!(stale_key.line(), LEADING);
+    assert!(stale_key.asked.contains(&Ask::DeleteSync(None)), "a stale /sync would block this node when the cluster is promoted");
 }
 
 #[test]
-fn the_race_compares_bare_positions_whatever_the_timelines() {
-    let ahead_on_old = |tl, position| match standby_answer(position) {
-        PeerAnswer::Status(status) => PeerAnswer::Status(PeerStatus { timeline: Some(Timeline(tl)), ..status }),
+fn standby_cluster_election_compares_only_lsns() {
+    let standby_at = |timeline, position| match standby_answer(position) {
+        PeerAnswer::Status(status) => PeerAnswer::Status(PeerStatus { timeline: Some(Timeline(timeline)), ..status }),
         PeerAnswer::Unreachable => PeerAnswer::Unreachable,
     };
     let races = |mut situation: Situation| {
@@ -236,41 +241,41 @@ fn the_race_compares_bare_positions_whatever_the_timelines() {
         situation.asked.contains(&Ask::AcquireLock)
     };
     let situation = || {
-        // What was left over from the time before it was a standby cluster.
+        // `/history` dates from before the cluster became a standby cluster.
         let mut situation = Situation::replica().standby_cluster().history(&[(4, 10)]);
         situation.cfg.check_timeline = true;
         situation
     };
-    assert!(races(situation().peer("b", ahead_on_old(9, 900))), "timelines do not matter");
-    assert!(!races(situation().peer("b", ahead_on_old(1, 1001))), "who is ahead wins");
-    let mut normal = situation().peer("b", ahead_on_old(1, 900));
+    assert!(races(situation().peer("b", standby_at(9, 900))), "timelines do not matter");
+    assert!(!races(situation().peer("b", standby_at(1, 1001))), "the member with the higher LSN wins");
+    let mut normal = situation().peer("b", standby_at(1, 900));
     normal.cfg.standby_cluster = None;
-    assert!(!races(normal), "they do in a normal cluster");
+    assert!(!races(normal), "timelines matter in a normal cluster");
 }
 
 #[test]
-fn without_the_leaders_member_key_nothing_changes() {
+fn replica_keeps_upstream_if_standby_leader_has_no_member_key() {
     let mut situation = Situation::replica().led_by("b").standby_cluster();
     situation.view.members.retain(|member| member.name != "b");
     assert_eq!(situation.line(), "continue following the old known standby leader");
-    assert_eq!(compared(&situation), None);
+    assert_eq!(compared_plan(&situation), None);
 }
 
 /// Must hold: case 60
 #[test]
-fn every_member_is_compared_with_the_remote_member_and_rewound_from_it() {
+fn every_diverged_member_is_rewound_from_remote_member() {
     for mut situation in [standby_leader(), Situation::replica().led_by("b").standby_cluster()] {
         situation.state.repair.rewind = RewindState::Check;
         situation.divergence = diverged();
         let decision = situation.decide();
         assert_eq!(decision.message, format!("running pg_rewind from {REMOTE}"));
         let Some(Task::Rewind { source, checkpointed: false, .. }) = decision.task else { panic!("{:?}", decision.task) };
-        assert!(source.remote, "it is asked for a checkpoint when the rewind begins");
+        assert!(source.remote, "the source is remote, and gets a checkpoint request when the rewind begins");
     }
 }
 
 #[test]
-fn nothing_is_rebuilt_because_of_diverged_timelines() {
+fn diverged_standby_leader_is_not_reinitialized() {
     let mut situation = standby_leader();
     situation.obs.rewind_policy.can_rewind = false;
     situation.obs.rewind_policy.rebuild_diverged = true;
@@ -281,7 +286,7 @@ fn nothing_is_rebuilt_because_of_diverged_timelines() {
 }
 
 #[test]
-fn a_newer_history_file_is_a_reason_to_compare() {
+fn newer_history_file_triggers_divergence_check() {
     let ask = Ask::HistoryFile(Timeline(2));
     let file = Answer::HistoryFile(Some((Vec::new(), "then".to_owned())));
     for (file, compares) in [(file, true), (Answer::HistoryFile(None), false)] {
@@ -292,11 +297,11 @@ fn a_newer_history_file_is_a_reason_to_compare() {
     }
     let mut normal = Situation::replica().led_by("b");
     normal.decide();
-    assert!(!normal.asked.contains(&ask), "only a standby cluster has somebody else's timelines");
+    assert!(!normal.asked.contains(&ask), "only a standby cluster receives timelines from another cluster");
 }
 
 #[test]
-fn a_stopped_standby_is_started_as_what_it_is() {
+fn stopped_standby_starts_in_role_that_matches_lock() {
     let stopped = || Situation::stopped(Role::Replica).control_state("shut down in recovery");
     let follow = |mut situation: Situation| {
         let decision = situation.decide();
@@ -316,13 +321,13 @@ fn a_stopped_standby_is_started_as_what_it_is() {
 }
 
 #[test]
-fn a_standby_leader_that_cannot_be_started_gives_the_lock_back() {
+fn standby_leader_that_fails_to_start_releases_lock() {
     let mut situation = Situation::stopped(Role::StandbyLeader).led_by("a").standby_cluster();
     situation.state.server.recovering = true;
     let decision = situation.decide();
     assert_eq!(decision.message, "removed leader key after trying and failing to start postgres");
-    assert!(deeds(&decision).contains(&&Command::SetRole(Role::Demoted)));
-    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
+    assert!(effects_without_slots(&decision).contains(&&Command::SetRole(Role::Demoted)));
+    assert!(effects_without_slots(&decision).contains(&&Command::ReleaseLock(None)));
 }
 
 fn empty() -> Situation {
@@ -335,7 +340,7 @@ fn empty() -> Situation {
 }
 
 #[test]
-fn the_first_node_copies_the_remote_member() {
+fn first_node_clones_remote_member() {
     let mut situation = empty();
     let decision = situation.decide();
     assert_eq!(decision.message, "trying to bootstrap a new standby leader");
@@ -347,7 +352,7 @@ fn the_first_node_copies_the_remote_member() {
     situation.view.initialize = Some(String::new());
     assert_eq!(situation.line(), "waiting for standby_leader to bootstrap");
     situation.obs.server.data_dir = DataDir::HalfCopy;
-    assert_eq!(situation.line(), "trying to bootstrap a new standby leader", "it was this node whose machine went down");
+    assert_eq!(situation.line(), "trying to bootstrap a new standby leader", "this node resumes its own interrupted bootstrap");
     situation.obs.server.data_dir = DataDir::Empty;
     situation.view.initialize = Some("7000000000000000001".to_owned());
     situation.obs.has_leaderless_method = true;
@@ -357,7 +362,7 @@ fn the_first_node_copies_the_remote_member() {
 }
 
 #[test]
-fn the_copy_takes_the_lock_and_announces_the_cluster() {
+fn cloned_standby_leader_takes_lock_and_initializes_cluster() {
     let mut situation = standby_leader();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
     situation.state.server.bootstrapping = true;
@@ -365,9 +370,9 @@ fn the_copy_takes_the_lock_and_announces_the_cluster() {
     let decision = situation.decide();
     assert_eq!(decision.message, "initialized a new cluster");
     assert!(situation.asked.contains(&Ask::TakeLock));
-    assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
-    assert!(deeds(&decision).contains(&&Command::WriteConfig));
-    assert!(!deeds(&decision).contains(&&Command::CheckpointAfterPromotion), "a standby writes no checkpoint of its own");
+    assert!(effects_without_slots(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
+    assert!(effects_without_slots(&decision).contains(&&Command::WriteConfig));
+    assert!(!effects_without_slots(&decision).contains(&&Command::CheckpointAfterPromotion), "a standby writes no checkpoint of its own");
     assert!(!decision.state.server.bootstrapping);
 
     situation.state.server.critical = Critical::Done(false);
@@ -375,7 +380,7 @@ fn the_copy_takes_the_lock_and_announces_the_cluster() {
 }
 
 #[test]
-fn a_new_standby_leader_does_not_arm_the_watchdog() {
+fn new_standby_leader_does_not_arm_watchdog() {
     let mut situation = standby_leader();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
     situation.state.server.bootstrapping = true;
@@ -386,7 +391,7 @@ fn a_new_standby_leader_does_not_arm_the_watchdog() {
 }
 
 #[test]
-fn slots_of_cascading_members_are_on_the_standby_leader() {
+fn standby_leader_creates_slots_for_its_replicas() {
     let decision = standby_leader().decide();
     let plan = decision.commands.iter().find_map(|command| match command {
         Command::MaintainSlots(plan) => Some(plan.clone()),
@@ -396,17 +401,17 @@ fn slots_of_cascading_members_are_on_the_standby_leader() {
 }
 
 #[test]
-fn a_standby_leader_goes_on_without_the_store() {
+fn standby_leader_keeps_running_during_store_outage() {
     let mut situation = standby_leader();
     situation.store_lost = true;
     let decision = situation.decide();
     assert_eq!(decision.message, "DCS is not accessible");
-    assert!(deeds(&decision).is_empty());
+    assert!(effects_without_slots(&decision).is_empty());
 }
 
 /// Following `replicatefrom` terminates for any topology.
 #[test]
-fn members_that_replicate_from_each_other_are_decided_about_like_others() {
+fn replicatefrom_cycle_does_not_hang_decision() {
     for (role, leader) in [(Role::Replica, "c"), (Role::Primary, "a")] {
         let mut situation = if role == Role::Primary { Situation::primary() } else { Situation::replica() };
         situation = situation.led_by(leader).tagged("replicatefrom", json!("b"));
@@ -423,7 +428,7 @@ fn members_that_replicate_from_each_other_are_decided_about_like_others() {
 }
 
 #[test]
-fn a_primary_in_a_standby_cluster_never_keeps_running_unless_paused() {
+fn primary_in_standby_cluster_is_demoted_unless_paused() {
     for leader in ["a", "b"] {
         let decision = Situation::primary().led_by(leader).standby_cluster().decide();
         let stops = decision.commands.iter().any(|command| matches!(command, Command::Demote(DemoteKind::ImmediateNoLock)));

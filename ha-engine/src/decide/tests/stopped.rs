@@ -28,7 +28,7 @@ fn brand_new() -> Situation {
 }
 
 #[test]
-fn the_first_node_bootstraps_a_new_cluster() {
+fn first_node_bootstraps_new_cluster() {
     let mut situation = brand_new();
     let decision = situation.decide();
     assert_eq!(decision.message, "trying to bootstrap a new cluster");
@@ -37,7 +37,7 @@ fn the_first_node_bootstraps_a_new_cluster() {
 }
 
 #[test]
-fn an_empty_node_does_not_bootstrap_beside_a_member_with_data() {
+fn empty_node_does_not_bootstrap_if_member_has_data() {
     // The other member's role and position, the position in `/status`, and whether this node bootstraps.
     let cases = [
         ("replica", Some(1000), 0, false),
@@ -54,7 +54,7 @@ fn an_empty_node_does_not_bootstrap_beside_a_member_with_data() {
 }
 
 #[test]
-fn a_rewound_node_that_stops_during_its_start_in_maintenance_mode_stays_stopped() {
+fn rewound_node_that_fails_to_start_stays_down_while_paused() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery").paused();
     (situation.state.server.recovering, situation.state.repair.rewind) = (true, RewindState::Success);
     situation.state = situation.decide().state;
@@ -62,7 +62,7 @@ fn a_rewound_node_that_stops_during_its_start_in_maintenance_mode_stays_stopped(
 }
 
 #[test]
-fn an_empty_node_waits_one_ttl_for_the_members_of_a_wiped_store() {
+fn empty_node_waits_one_ttl_for_members_after_store_wipe() {
     let mut situation = brand_new();
     situation.state.rollback.detected_at = Some(situation.now);
     assert_eq!(situation.decide().task, None);
@@ -82,26 +82,26 @@ fn only_one_node_bootstraps() {
 
 /// Must hold: P9-8, C4-1
 #[test]
-fn the_others_wait() {
+fn nodes_that_may_not_bootstrap_wait_for_leader() {
     let mut situation = brand_new();
     situation.view.initialize = Some(String::new());
     assert_eq!(situation.line(), "waiting for leader to bootstrap");
     let mut situation = brand_new();
     situation.obs.may_bootstrap = false;
-    assert_eq!(situation.line(), "waiting for leader to bootstrap", "without a bootstrap section no cluster is made");
+    assert_eq!(situation.line(), "waiting for leader to bootstrap", "a node without a bootstrap section creates no cluster");
     let mut nofailover = brand_new().tagged("nofailover", true.into());
-    assert_eq!(nofailover.line(), "waiting for leader to bootstrap", "whoever may not lead makes none");
+    assert_eq!(nofailover.line(), "waiting for leader to bootstrap", "a nofailover node creates no cluster");
 }
 
 #[test]
-fn a_new_node_copies_the_leader() {
+fn new_node_clones_leader() {
     let decision = empty().led_by("b").decide();
     assert_eq!(decision.message, "trying to bootstrap from leader 'b'");
     assert!(matches!(decision.task, Some(Task::Clone { ref name, .. }) if name == "bootstrap from leader 'b'"));
 }
 
 #[test]
-fn a_new_node_waits_for_the_promotion_of_its_source() {
+fn new_node_waits_until_clone_source_is_promoted() {
     for (role, is_standby_cluster, has_other_source, clones) in [
         ("replica", false, false, false),
         ("promoted", false, false, false),
@@ -121,7 +121,7 @@ fn a_new_node_waits_for_the_promotion_of_its_source() {
 
 /// Must hold: P22a-3
 #[test]
-fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
+fn first_clones_of_new_cluster_use_fast_checkpoint() {
     let fast = |mut situation: Situation| match situation.decide().task {
         Some(Task::Clone { source, .. }) => source.fast_checkpoint,
         other => panic!("{other:?}"),
@@ -129,7 +129,7 @@ fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
     assert!(fast(empty().led_by("b")));
     let mut in_use = empty().led_by("b");
     in_use.view.members[2].record.replication_state = Some("streaming".to_owned());
-    assert!(!fast(in_use), "somebody streams already");
+    assert!(!fast(in_use), "another standby is already streaming");
     let mut old = empty().led_by("b");
     old.view.members[1].record.timeline = Some(Timeline(2));
     assert!(!fast(old));
@@ -148,7 +148,7 @@ fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
 
 /// Must hold: P10-7, G4
 #[test]
-fn it_prefers_a_member_that_offers_itself() {
+fn new_node_prefers_member_tagged_clonefrom() {
     let mut situation = empty().led_by("b");
     for member in &mut situation.view.members {
         if member.name == "c" {
@@ -158,8 +158,9 @@ fn it_prefers_a_member_that_offers_itself() {
     assert_eq!(situation.line(), "trying to bootstrap from replica 'c'");
 }
 
+/// Must hold: case 45
 #[test]
-fn hard_case_45_c14_a_leader_that_lost_its_data_gives_the_lock_back() {
+fn leader_that_lost_its_data_releases_lock() {
     let decision = empty().led_by("a").decide();
     assert_eq!(decision.message, "released leader key voluntarily as data dir empty and currently leader");
     assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
@@ -174,13 +175,13 @@ fn hard_case_45_c14_a_leader_that_lost_its_data_gives_the_lock_back() {
     assert_eq!(
         (decision.message.as_str(), decision.task),
         ("data directory is not accessible: input/output error", None),
-        "no new cluster"
+        "a node with an inaccessible data directory creates no cluster"
     );
 }
 
-/// Must hold: P11-3, SAF16
+/// Must hold: P11-3, SAF16, case 49
 #[test]
-fn hard_case_49_c17_foreign_data_end_the_agent_and_its_server() {
+fn system_id_mismatch_shuts_down_agent_and_server() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
@@ -188,9 +189,9 @@ fn hard_case_49_c17_foreign_data_end_the_agent_and_its_server() {
     assert!(matches!(deeds(&decision).as_slice(), [Command::Exit(reason)] if reason.postgres == AtExit::IsShutDown));
 }
 
-/// Must hold: P11-2
+/// Must hold: P11-2, case 48
 #[test]
-fn hard_case_48_c18_a_running_standby_without_a_cluster_is_not_taken_over() {
+fn running_standby_is_not_adopted_into_empty_store() {
     let mut situation = Situation::replica();
     situation.view = dcs_core::model::ClusterView::default();
     situation.state.server.managed = false;
@@ -198,8 +199,9 @@ fn hard_case_48_c18_a_running_standby_without_a_cluster_is_not_taken_over() {
     assert!(matches!(deeds(&decision).as_slice(), [.., Command::Exit(reason)] if reason.postgres == AtExit::GoesOn), "{decision:?}");
 }
 
+/// `/sync` or `/status` shows that the standby belongs to the cluster.
 #[test]
-fn a_running_standby_that_the_store_knows_restores_a_deleted_initialize_key() {
+fn known_standby_restores_deleted_initialize_key() {
     let evidence: [fn(&mut dcs_core::model::ClusterView, &dcs_core::model::MemberName); 2] =
         [|view, me| view.sync.record.leader = Some(me.clone()), |view, me| view.status.retain_slots = vec![me.to_string()]];
     for add in evidence {
@@ -215,7 +217,7 @@ fn a_running_standby_that_the_store_knows_restores_a_deleted_initialize_key() {
 
 /// Must hold: P11-1
 #[test]
-fn a_running_primary_without_a_cluster_becomes_its_leader() {
+fn running_primary_becomes_leader_in_empty_store() {
     let mut situation = Situation::primary();
     situation.view = dcs_core::model::ClusterView::default();
     situation.state.server.managed = false;
@@ -224,9 +226,9 @@ fn a_running_primary_without_a_cluster_becomes_its_leader() {
     assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
 }
 
-/// Must hold: P12-1
+/// Must hold: P12-1, case 38
 #[test]
-fn hard_case_38_r6_a_crashed_primary_that_holds_the_lock_is_started_again_wherever_it_was() {
+fn crashed_primary_with_lock_restarts_from_any_control_state() {
     for state in ["in production", "in crash recovery", "shutting down", "shut down"] {
         let mut situation = Situation::stopped(Role::Primary).led_by("a").control_state(state);
         let decision = situation.decide();
@@ -237,15 +239,15 @@ fn hard_case_38_r6_a_crashed_primary_that_holds_the_lock_is_started_again_wherev
 }
 
 #[test]
-fn a_crashed_primary_whose_lease_has_lapsed_starts_read_only() {
+fn crashed_primary_with_lapsed_lease_starts_read_only() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a").control_state("shut down");
     situation.state.lock.is_verified = false;
     assert_eq!(situation.decide().message, "starting as readonly because i had the session lock");
 }
 
-/// Must hold: P12-2
+/// Must hold: P12-2, case 40
 #[test]
-fn hard_case_40_r4_it_fails_over_at_once_if_that_is_configured_and_possible() {
+fn zero_start_timeout_fails_over_immediately_after_crash() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a").control_state("in production").peer("b", standby_answer(1000));
     situation.cfg.primary_start_timeout = Duration::ZERO;
     let decision = situation.decide();
@@ -253,9 +255,9 @@ fn hard_case_40_r4_it_fails_over_at_once_if_that_is_configured_and_possible() {
     assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
 }
 
-/// Must hold: X11
+/// Must hold: X11, case 41
 #[test]
-fn hard_case_41_x11_with_nobody_to_fail_over_to_it_is_started_instead() {
+fn zero_start_timeout_restarts_primary_if_no_candidate_exists() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a").control_state("in production");
     situation.cfg.primary_start_timeout = Duration::ZERO;
     assert_eq!(situation.decide().task, Some(Task::StartPrimaryAfterFailure { timeout: None }));
@@ -263,15 +265,16 @@ fn hard_case_41_x11_with_nobody_to_fail_over_to_it_is_started_instead() {
 
 /// Must hold: P12-3
 #[test]
-fn a_crashed_node_without_the_lock_recovers_before_it_is_compared() {
+fn crashed_primary_without_lock_recovers_before_comparison() {
     let mut situation = Situation::stopped(Role::Primary).led_by("b").control_state("in production");
     let decision = situation.decide();
     assert_eq!(decision.task, Some(Task::CrashRecovery));
     assert!(decision.state.server.crash_recovery_started.is_some());
 }
 
+/// Must hold: case 44
 #[test]
-fn hard_case_44_r8_a_backup_label_is_left_to_postgresql() {
+fn backup_label_prevents_single_user_recovery() {
     let mut situation = Situation::stopped(Role::Primary).led_by("b").control_state("in production");
     situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false };
     for version in [150_000, 140_000] {
@@ -281,7 +284,7 @@ fn hard_case_44_r8_a_backup_label_is_left_to_postgresql() {
 }
 
 #[test]
-fn a_leader_starts_read_only_after_single_user_recovery() {
+fn leader_starts_read_only_after_single_user_recovery() {
     let mut situation = Situation::stopped(Role::Demoted).led_by("a").control_state("shut down");
     situation.state.server.crash_recovery_started = Some(situation.now);
     situation.obs.server.state = ServerState::Stopped;
@@ -291,23 +294,23 @@ fn a_leader_starts_read_only_after_single_user_recovery() {
 }
 
 #[test]
-fn a_stopped_replica_is_started() {
+fn stopped_replica_is_started() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
     assert_eq!(situation.line(), "starting as a secondary");
-    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))), "it compares first");
+    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))), "the divergence check precedes the start");
 }
 
 #[test]
-fn a_rewound_node_is_not_compared_again_before_its_start() {
+fn rewound_node_starts_without_another_divergence_check() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     situation.state.repair.rewind = RewindState::Success;
     assert_eq!(situation.line(), "starting as a secondary");
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
 
-/// Must hold: SAF12
+/// Must hold: SAF12, case 54
 #[test]
-fn hard_case_54_what_a_failed_rewind_has_left_is_not_started() {
+fn server_is_not_started_after_failed_rewind() {
     for state in ["in archive recovery", "shut down", "shut down in recovery"] {
         let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state(state);
         situation.state.repair.rewind = RewindState::Failed;
@@ -317,9 +320,9 @@ fn hard_case_54_what_a_failed_rewind_has_left_is_not_started() {
     }
 }
 
-/// The cause may be a missing privilege on the leader. The retry must not need an agent restart.
+/// The rewind failed before it changed anything, perhaps for lack of a privilege on the leader. The retry must not need an agent restart.
 #[test]
-fn a_rewind_that_has_changed_nothing_is_tried_again_after_growing_pauses() {
+fn refused_rewind_is_retried_with_backoff() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
     situation.state.repair.rewind = RewindState::Need;
     let accounted_for = |situation: &mut Situation| match situation.decide().task {
@@ -328,26 +331,27 @@ fn a_rewind_that_has_changed_nothing_is_tried_again_after_growing_pauses() {
     };
     assert_eq!(accounted_for(&mut situation), Some(false));
     situation.state.repair.wal_accounted_for = Some("b".to_owned());
-    for pause in [10, 20, 40, 80, 160, 300, 300] {
+    for delay in [10, 20, 40, 80, 160, 300, 300] {
         let refused = RefusedRewind::after(situation.state.repair.refused_rewind.as_ref(), "b", situation.now);
-        assert_eq!(refused.again_at, situation.now + Duration::from_secs(pause));
+        assert_eq!(refused.again_at, situation.now + Duration::from_secs(delay));
         situation.state.repair.refused_rewind = Some(refused.clone());
         let waits = situation.decide();
         assert_eq!((waits.task, waits.wake_at), (None, Some(refused.again_at)));
         situation.now = refused.again_at;
-        assert_eq!(accounted_for(&mut situation), Some(true), "its WAL is kept once");
+        assert_eq!(accounted_for(&mut situation), Some(true), "the discarded WAL is saved only once");
     }
     situation.now = situation.now + Duration::from_secs(1);
     situation.state.repair.refused_rewind = Some(RefusedRewind::after(None, "b", situation.now));
-    assert_eq!(accounted_for(&mut situation.led_by("c")), Some(false), "another leader may have what it needs");
+    assert_eq!(accounted_for(&mut situation.led_by("c")), Some(false), "a rewind from another leader starts without delay");
     let mut running = Situation::replica().led_by("b");
     running.state.repair.refused_rewind = Some(RefusedRewind::after(None, "b", running.now));
-    assert_eq!(running.decide().state.repair.refused_rewind, None, "its data are others by now");
+    assert_eq!(running.decide().state.repair.refused_rewind, None, "a running server clears the backoff, because its data has changed");
 }
 
-/// Must hold: SAF12
+/// The half-rewound data directory is neither recovered nor started.
+/// Must hold: SAF12, case 54
 #[test]
-fn hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_again_and_neither_recovered_nor_started() {
+fn interrupted_rewind_is_repeated_before_any_start() {
     const STAYS_OUT: &str = "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized";
     let half_rewound = |mut situation: Situation| {
         situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: false, half_rewound: true };
@@ -355,8 +359,12 @@ fn hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_again_and_neither
     };
     for state in ["shut down", "in archive recovery", "in production"] {
         let stopped = || half_rewound(Situation::stopped(Role::Replica).control_state(state));
-        let alone = stopped().decide();
-        assert_eq!((alone.message.as_str(), &alone.task, alone.state.server.recovering), (STAYS_OUT, &None, false), "{state}");
+        let leaderless = stopped().decide();
+        assert_eq!(
+            (leaderless.message.as_str(), &leaderless.task, leaderless.state.server.recovering),
+            (STAYS_OUT, &None, false),
+            "{state}"
+        );
         assert_eq!(stopped().led_by("b").line(), "running pg_rewind from b", "{state}");
         let mut rebuilt = stopped().led_by("b");
         rebuilt.obs.rewind_policy = RewindPolicy { can_rewind: false, rebuild_diverged: true };
@@ -366,26 +374,26 @@ fn hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_again_and_neither
         let leads = stopped().led_by("a").decide();
         assert!(leads.task.is_none() && deeds(&leads).contains(&&Command::ReleaseLock(None)), "{state}: {leads:?}");
     }
-    // Started by hand, it is not promoted.
+    // A half-rewound server that an operator has started is not promoted.
     let mut running = half_rewound(Situation::replica());
     assert!(running.decide().task.is_none() && !running.asked.contains(&Ask::AcquireLock));
     assert_eq!(half_rewound(Situation::replica()).led_by("b").line(), "running pg_rewind from b");
 }
 
-/// Must hold: P12-4
+/// Must hold: P12-4, case 39
 #[test]
-fn hard_case_39_p1_a_leader_that_cannot_be_started_gives_the_lock_back() {
+fn leader_that_fails_to_start_releases_lock() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a");
     situation.state.server.recovering = true;
     let decision = situation.decide();
     assert_eq!(decision.message, "removed leader key after trying and failing to start postgres");
-    let told = [Command::SetRole(Role::Demoted), Command::Call(CallbackEvent::RoleChange), Command::ReleaseLock(None)];
-    assert!(told.iter().all(|command| deeds(&decision).contains(&command)), "{:?}", decision.commands);
-    assert!(decision.task.is_none(), "the next attempt comes with the next cycle");
+    let expected = [Command::SetRole(Role::Demoted), Command::Call(CallbackEvent::RoleChange), Command::ReleaseLock(None)];
+    assert!(expected.iter().all(|command| deeds(&decision).contains(&command)), "{:?}", decision.commands);
+    assert!(decision.task.is_none(), "the next cycle retries the start");
 }
 
 #[test]
-fn others_say_that_it_failed_and_try_again() {
+fn replica_reports_failed_start_and_retries() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b");
     situation.state.server.recovering = true;
     let decision = situation.decide();
@@ -393,9 +401,9 @@ fn others_say_that_it_failed_and_try_again() {
     assert!(!decision.state.server.recovering);
 }
 
-/// The leader to which it was rewound has died, and its successor is on a timeline that began earlier.
+/// The leader to which the node was rewound has failed, and its successor is on a timeline that began earlier.
 #[test]
-fn a_rewound_node_that_does_not_start_is_compared_again() {
+fn rewound_node_that_fails_to_start_is_compared_again() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     situation.state.server.recovering = true;
     situation.state.repair.rewind = RewindState::Success;
@@ -404,9 +412,9 @@ fn a_rewound_node_that_does_not_start_is_compared_again() {
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
 
-/// Must hold: P9-4
+/// Must hold: P9-4, case 101
 #[test]
-fn hard_case_101_b1_a_failed_bootstrap_is_undone_and_ends_the_agent() {
+fn failed_bootstrap_is_undone_and_agent_exits() {
     let mut situation = Situation::stopped(Role::Uninitialized);
     situation.state.server.bootstrapping = true;
     situation.state.server.critical = Critical::Done(false);
@@ -415,15 +423,15 @@ fn hard_case_101_b1_a_failed_bootstrap_is_undone_and_ends_the_agent() {
     assert_eq!(decision.message, "Failed to bootstrap cluster");
     assert!(deeds(&decision).contains(&&Command::CancelInitialize) && deeds(&decision).contains(&&Command::MoveDataDirectoryAside));
     situation.view.initialize = Some("7000000000000000002".to_owned());
-    assert!(!deeds(&situation.decide()).contains(&&Command::CancelInitialize), "the identifier of somebody who was faster stays");
+    assert!(!deeds(&situation.decide()).contains(&&Command::CancelInitialize), "the system identifier of another node is not deleted");
 }
 
-/// It lacks the users that replicas connect with, so it must not be adopted.
+/// The agent was killed during the bootstrap. The server lacks the users that replicas connect with, so it must not be adopted.
 ///
-/// Must hold: P9-4
+/// Must hold: P9-4, case 101
 #[test]
-fn hard_case_101_half_a_cluster_whose_agent_was_killed_is_undone() {
-    let half = |initialize: Option<&str>, members| {
+fn partly_bootstrapped_server_is_stopped_and_moved_aside() {
+    let unfinished = |initialize: Option<&str>, members| {
         let mut situation = Situation::primary();
         situation.obs.server.unfinished = true;
         situation.state.server.managed = false;
@@ -435,20 +443,21 @@ fn hard_case_101_half_a_cluster_whose_agent_was_killed_is_undone() {
         let undone = [Command::StopImmediately, Command::MoveDataDirectoryAside].iter().all(|command| deeds(&decision).contains(&command));
         (undone, deeds(&decision).contains(&&Command::CancelInitialize))
     };
-    assert_eq!(undone(&mut half(Some(""), Vec::new())), (true, true));
-    // Another node may be bootstrapping by now, or have finished.
-    assert_eq!(undone(&mut half(Some(""), vec![member("b")])), (true, false));
-    assert_eq!(undone(&mut half(None, Vec::new())), (true, false));
-    assert_eq!(undone(&mut half(Some("7000000000000000002"), vec![member("b")]).led_by("b")), (true, false));
-    // It is in use all the same, or nothing may be done.
-    assert_eq!(undone(&mut half(Some(SYSTEM_ID), Vec::new())), (false, false));
-    assert_eq!(undone(&mut half(Some(""), vec![member("a")]).led_by("a")), (false, false));
-    assert_eq!(undone(&mut half(Some(""), Vec::new()).paused()), (false, false));
+    assert_eq!(undone(&mut unfinished(Some(""), Vec::new())), (true, true));
+    // Another node may have started or finished a bootstrap since.
+    assert_eq!(undone(&mut unfinished(Some(""), vec![member("b")])), (true, false));
+    assert_eq!(undone(&mut unfinished(None, Vec::new())), (true, false));
+    assert_eq!(undone(&mut unfinished(Some("7000000000000000002"), vec![member("b")]).led_by("b")), (true, false));
+    // The data is kept if the cluster already uses it, and in maintenance mode.
+    assert_eq!(undone(&mut unfinished(Some(SYSTEM_ID), Vec::new())), (false, false));
+    assert_eq!(undone(&mut unfinished(Some(""), vec![member("a")]).led_by("a")), (false, false));
+    assert_eq!(undone(&mut unfinished(Some(""), Vec::new()).paused()), (false, false));
 }
 
-/// Otherwise all nodes would wait for that bootstrap for ever.
+/// The agent was killed during the bootstrap. Without a new attempt, all nodes would wait for that bootstrap forever.
+/// Must hold: case 101
 #[test]
-fn hard_case_101_a_bootstrap_whose_agent_was_killed_is_begun_anew() {
+fn interrupted_bootstrap_is_started_again() {
     let mut situation = brand_new();
     situation.obs.server.unfinished = true;
     situation.view.initialize = Some(String::new());
@@ -457,13 +466,13 @@ fn hard_case_101_a_bootstrap_whose_agent_was_killed_is_begun_anew() {
     situation.view.members = vec![other];
     let decision = situation.decide();
     assert_eq!(decision.task, Some(Task::Bootstrap));
-    assert!(!situation.asked.contains(&Ask::ClaimBootstrap), "the claim is there");
+    assert!(!situation.asked.contains(&Ask::ClaimBootstrap), "the claim in /initialize already exists");
     situation.view.members[0].record.state = Some("initializing new cluster".to_owned());
-    assert_eq!(situation.line(), "waiting for leader to bootstrap", "it is the claim of another node by now");
+    assert_eq!(situation.line(), "waiting for leader to bootstrap", "the claim belongs to another node");
 }
 
 #[test]
-fn a_new_cluster_is_finished_and_then_announced() {
+fn post_bootstrap_runs_before_cluster_is_initialized() {
     let mut situation = Situation::primary();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
     situation.state.server.bootstrapping = true;
@@ -480,7 +489,7 @@ fn a_new_cluster_is_finished_and_then_announced() {
 ///
 /// Must hold: SAF16
 #[test]
-fn a_new_cluster_is_given_up_when_another_node_leads_one_by_then() {
+fn bootstrap_is_abandoned_if_another_cluster_appears() {
     let finished = |initialize: &str| {
         let mut situation = Situation::primary();
         situation.view.initialize = Some(initialize.to_owned());
@@ -493,12 +502,13 @@ fn a_new_cluster_is_given_up_when_another_node_leads_one_by_then() {
         assert_eq!(decision.message, "Failed to bootstrap cluster");
         assert!(!situation.asked.contains(&Ask::TakeLock));
         assert!(deeds(&decision).contains(&&Command::MoveDataDirectoryAside));
-        assert!(!deeds(&decision).contains(&&Command::CancelInitialize), "the key is the other node's");
+        assert!(!deeds(&decision).contains(&&Command::CancelInitialize), "/initialize belongs to the other node");
     }
 }
 
+/// Must hold: case 42
 #[test]
-fn hard_case_42_s2_a_leader_that_starts_for_too_long_makes_room() {
+fn leader_exceeding_start_timeout_fails_over_if_possible() {
     let mut situation = Situation::primary().led_by("a").peer("b", standby_answer(1000));
     situation.obs.server.state = ServerState::Starting;
     situation.obs.server.monitor = crate::types::observation::Monitor::NotAsked;
@@ -512,7 +522,7 @@ fn hard_case_42_s2_a_leader_that_starts_for_too_long_makes_room() {
 
 /// A killed agent can leave `pg_rewind` running. A second one would corrupt the data.
 #[test]
-fn whoever_works_on_the_data_directory_is_waited_for() {
+fn agent_waits_for_process_using_data_directory() {
     for leader in ["a", "b"] {
         let mut situation = Situation::stopped(Role::Demoted).led_by(leader).control_state("shut down");
         situation.obs.server.postmaster = Postmaster::SingleUser { pid: 42 };
@@ -523,7 +533,7 @@ fn whoever_works_on_the_data_directory_is_waited_for() {
 }
 
 #[test]
-fn data_without_identity_is_reported_and_left_alone() {
+fn data_without_system_id_is_reported_and_left_unchanged() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b");
     situation.obs.server.system_id = None;
     let decision = situation.decide();
@@ -532,7 +542,7 @@ fn data_without_identity_is_reported_and_left_alone() {
 }
 
 #[test]
-fn a_primary_without_identity_is_stopped_only_if_another_node_leads() {
+fn primary_without_system_id_stops_only_if_another_node_leads() {
     for (mut situation, is_stopped) in [
         (Situation::primary().led_by("b"), true),
         (Situation::primary().led_by("b").paused(), false),
@@ -547,31 +557,32 @@ fn a_primary_without_identity_is_stopped_only_if_another_node_leads() {
 
 /// The machine crashed during a base backup. The node must recover without a manual reinitialization.
 #[test]
-fn half_a_copy_is_made_anew_once_there_is_a_leader() {
+fn partial_clone_is_repeated_once_leader_exists() {
     let mut situation = empty().led_by("b");
     situation.obs.server.data_dir = DataDir::HalfCopy;
     let decision = situation.decide();
     assert_eq!(decision.message, "trying to bootstrap from leader 'b'");
     assert!(matches!(decision.task, Some(Task::Clone { .. })));
-    // There is a cluster, whatever the store says: no new one is made.
+    // The partial clone proves that a cluster exists, even if the store is empty. The node creates no new one.
     let mut situation = brand_new();
     situation.obs.server.data_dir = DataDir::HalfCopy;
     let decision = situation.decide();
     assert_eq!((decision.message.as_str(), decision.task), ("waiting for leader to bootstrap", None));
 }
 
+/// Must hold: case 100
 #[test]
-fn hard_case_100_n5_a_method_that_needs_no_leader_is_used_without_one() {
+fn leaderless_clone_method_runs_without_leader() {
     let mut situation = empty();
     situation.view.initialize = Some("7000000000000000001".to_owned());
     situation.obs.has_leaderless_method = true;
     assert_eq!(situation.line(), "trying to bootstrap (without leader)");
     situation.view.initialize = Some(String::new());
-    assert_eq!(situation.line(), "waiting for leader to bootstrap", "not while somebody bootstraps");
+    assert_eq!(situation.line(), "waiting for leader to bootstrap", "the method is not used while another node bootstraps");
 }
 
 #[test]
-fn a_bootstrap_waits_for_the_end_of_recovery() {
+fn bootstrap_waits_for_end_of_recovery() {
     let mut situation = Situation::replica();
     situation.state.server.bootstrapping = true;
     situation.state.server.critical = Critical::Pending;
@@ -579,7 +590,7 @@ fn a_bootstrap_waits_for_the_end_of_recovery() {
 }
 
 #[test]
-fn a_good_start_forgets_the_recovery_and_the_rewind_before_it() {
+fn successful_start_resets_recovery_and_rewind_state() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.server.recovering = true;
     situation.state.server.crash_recovery_started = Some(situation.now);
@@ -590,7 +601,7 @@ fn a_good_start_forgets_the_recovery_and_the_rewind_before_it() {
 }
 
 #[test]
-fn a_lock_lost_while_starting_stops_the_server() {
+fn lock_loss_during_startup_stops_server() {
     let mut situation = Situation::primary().led_by("a");
     situation.obs.server.state = ServerState::Starting;
     situation.renewal = Ok(dcs_core::Renewal::Lost);
@@ -601,7 +612,7 @@ fn a_lock_lost_while_starting_stops_the_server() {
 
 /// Must hold: P6-4
 #[test]
-fn a_standby_that_is_starting_goes_on_as_usual() {
+fn starting_standby_follows_leader_as_usual() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.state = ServerState::Starting;
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
@@ -609,7 +620,7 @@ fn a_standby_that_is_starting_goes_on_as_usual() {
 
 /// Must hold: SAF12
 #[test]
-fn a_crashed_standby_gets_single_user_recovery_only_if_it_does_not_start() {
+fn crashed_standby_tries_normal_start_before_single_user_mode() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     (situation.state.repair.rewind, situation.divergence) = (RewindState::Need, super::replica::diverged());
     situation.state.repair.started_for_rewind = false;
@@ -620,7 +631,7 @@ fn a_crashed_standby_gets_single_user_recovery_only_if_it_does_not_start() {
 }
 
 #[test]
-fn a_manual_promotion_is_noticed_after_a_crash() {
+fn manual_promotion_is_detected_after_crash() {
     for (state, backup_label, is_follower, is_manual) in [
         ("in production", false, true, true),
         ("in production", true, true, false),
@@ -634,9 +645,9 @@ fn a_manual_promotion_is_noticed_after_a_crash() {
     }
 }
 
-/// Patroni leaves the record as it is when it promotes the node.
+/// Patroni does not update the follower record when it promotes the node.
 #[test]
-fn a_record_of_a_standby_is_stale_if_the_store_shows_its_election() {
+fn follower_record_is_ignored_if_store_shows_node_was_elected() {
     let crashed = || Situation::stopped(Role::Primary).control_state("in production");
     let led_in_sync_key = |leader: &str| {
         let mut situation = crashed();

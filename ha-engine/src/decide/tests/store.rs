@@ -9,59 +9,59 @@ use super::{Situation, deeds};
 use crate::decide::state::action::{Ask, Command, DemoteKind};
 use crate::types::observation::TaskKind;
 
-fn lost(mut situation: Situation) -> Situation {
+fn without_store(mut situation: Situation) -> Situation {
     situation.store_lost = true;
     situation
 }
 
 /// Must hold: case 1
 #[test]
-fn a_primary_stops_before_its_lock_can_expire() {
-    let decision = lost(Situation::primary()).decide();
+fn store_outage_demotes_primary_before_lock_expires() {
+    let decision = without_store(Situation::primary()).decide();
     assert_eq!(decision.message, "demoted self because DCS is not accessible and I was a leader");
     assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
     assert!(!decision.commands.contains(&Command::TouchMember), "the member key cannot be written anyway");
 }
 
 #[test]
-fn a_standby_goes_on() {
-    let decision = lost(Situation::replica()).decide();
+fn standby_keeps_running_during_store_outage() {
+    let decision = without_store(Situation::replica()).decide();
     assert_eq!(decision.message, "DCS is not accessible");
     assert!(deeds(&decision).is_empty());
 }
 
 #[test]
-fn in_pause_nothing_happens() {
-    assert!(deeds(&lost(Situation::primary().paused()).decide()).is_empty());
-    assert!(deeds(&lost(Situation::stopped(Role::Primary)).decide()).is_empty());
+fn store_outage_leaves_paused_or_stopped_primary_unchanged() {
+    assert!(deeds(&without_store(Situation::primary().paused()).decide()).is_empty());
+    assert!(deeds(&without_store(Situation::stopped(Role::Primary)).decide()).is_empty());
 }
 
 /// Must hold: X10
 #[test]
-fn x10_a_promotion_under_way_counts_as_a_primary() {
-    let mut situation = lost(Situation::replica());
+fn store_outage_stops_promotion_in_progress() {
+    let mut situation = without_store(Situation::replica());
     situation.obs.server.role = Role::Promoted;
     assert!(deeds(&situation.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
-/// Must hold: X9
+/// Must hold: X9, case 104
 #[test]
-fn hard_case_104_x9_a_running_task_is_cancelled_first_and_a_demotion_is_not_begun_twice() {
-    let decision = lost(Situation::primary().busy(TaskKind::Restart)).decide();
+fn store_outage_cancels_running_task_unless_it_is_demotion() {
+    let decision = without_store(Situation::primary().busy(TaskKind::Restart)).decide();
     assert_eq!(deeds(&decision), [&Command::CancelTask, &Command::Demote(DemoteKind::Offline)]);
-    let decision = lost(Situation::primary().busy(TaskKind::Demote)).decide();
-    assert!(deeds(&decision).is_empty(), "one stop is enough");
+    let decision = without_store(Situation::primary().busy(TaskKind::Demote)).decide();
+    assert!(deeds(&decision).is_empty(), "the running demotion already stops the server");
 }
 
 #[test]
-fn a_bootstrap_goes_on_without_the_store() {
-    let mut situation = lost(Situation::primary());
+fn bootstrap_continues_during_store_outage() {
+    let mut situation = without_store(Situation::primary());
     situation.state.server.bootstrapping = true;
     assert!(deeds(&situation.decide()).is_empty(), "there is no lock yet that could be lost");
 }
 
-/// Whether the decision exits, writes `/initialize` and requests the lock.
-fn after_a_wipe(mut situation: Situation) -> [bool; 3] {
+/// Deletes `/initialize` from the view and decides. Returns whether the agent exits, writes `/initialize`, and requests the lock.
+fn after_wipe(mut situation: Situation) -> [bool; 3] {
     situation.view.initialize = None;
     let commands = situation.decide().commands;
     let exits = commands.iter().any(|command| matches!(command, Command::Exit(_)));
@@ -70,31 +70,31 @@ fn after_a_wipe(mut situation: Situation) -> [bool; 3] {
 
 /// Must hold: X30
 #[test]
-fn a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it() {
+fn restarted_standby_waits_for_manual_failover_after_store_wipe() {
     let restarted = || {
         let mut situation = Situation::replica();
         situation.state.server.managed = false;
         situation.state.cluster.addresses.insert("b".to_owned(), "http://b.example:8008/patroni".to_owned());
         situation
     };
-    assert_eq!(after_a_wipe(restarted()), [false, false, false]);
-    assert_eq!(after_a_wipe(restarted().requested(None, Some("b"))), [false, false, false]);
-    assert_eq!(after_a_wipe(restarted().requested(None, Some("a"))), [false, true, true]);
+    assert_eq!(after_wipe(restarted()), [false, false, false]);
+    assert_eq!(after_wipe(restarted().requested(None, Some("b"))), [false, false, false]);
+    assert_eq!(after_wipe(restarted().requested(None, Some("a"))), [false, true, true]);
 }
 
 /// Must hold: X30
 #[test]
-fn a_running_agent_restores_the_initialize_key_once_the_former_lease_has_ended() {
+fn initialize_key_is_restored_once_former_lease_expires() {
     for (left, expected) in [(1, [false, false, false]), (0, [false, true, true])] {
         let mut situation = Situation::replica();
         situation.state.rollback.lease_until = Some(situation.now + Duration::from_secs(left));
-        assert_eq!(after_a_wipe(situation), expected, "{left} s");
+        assert_eq!(after_wipe(situation), expected, "{left} s");
     }
 }
 
 /// Must hold: SAF9
 #[test]
-fn reservation_that_replaces_a_damaged_history_is_no_rollback() {
+fn reservation_replacing_damaged_history_is_not_a_rollback() {
     for (reserved, is_rollback) in [(2, true), (3, true), (4, false)] {
         let mut situation = Situation::replica();
         let raw = json!([[0, 0, format!("timeline {reserved} is reserved by b")]]);

@@ -1,4 +1,4 @@
-//! Synchronous modes within a decision: the passes of the primary.
+//! Synchronous modes: the passes in which the primary updates `/sync` and `synchronous_standby_names`.
 
 mod candidates;
 mod elections;
@@ -23,7 +23,7 @@ fn in_mode(mut situation: Situation, mode: Value, strict: bool) -> Situation {
     situation
 }
 
-/// `/sync` as leader, quorum and standbys.
+/// Sets the leader, quorum and standbys of `/sync`.
 fn key(mut situation: Situation, leader: &str, quorum: u64, standbys: &[&str]) -> Situation {
     situation.view.sync.revision = Some(Revision::from(3_i64));
     situation.view.sync.record = SyncRecord {
@@ -34,7 +34,7 @@ fn key(mut situation: Situation, leader: &str, quorum: u64, standbys: &[&str]) -
     situation
 }
 
-/// The leader `a`, with this text, and with those who stream up to a position.
+/// Returns the leader `a` with `text` as `synchronous_standby_names`. `streaming` has each standby's name, sync state and position.
 fn leader(mode: Value, text: &str, streaming: &[(&str, SyncWord, u64)]) -> Situation {
     let mut situation = in_mode(Situation::primary().led_by("a"), mode, false);
     let walsender = |(name, sync, position): &(&str, SyncWord, u64)| Walsender {
@@ -54,9 +54,9 @@ fn leader(mode: Value, text: &str, streaming: &[(&str, SyncWord, u64)]) -> Situa
     situation
 }
 
-/// The changes that were asked for, in order: `/sync` as `leader/quorum/standbys`, the text as it is.
+/// Returns the requested changes in order: `/sync` as `leader/quorum/standbys`, and `synchronous_standby_names` in quotes.
 fn changes(situation: &Situation) -> Vec<String> {
-    let shown = |ask: &Ask| match ask {
+    let describe = |ask: &Ask| match ask {
         Ask::WriteSync(record, _) => {
             let standbys: Vec<&str> = record.standbys.iter().map(MemberName::as_str).collect();
             let leader = record.leader.as_ref().map_or("-", MemberName::as_str);
@@ -67,16 +67,17 @@ fn changes(situation: &Situation) -> Vec<String> {
         Ask::UseConfiguredNames => Some("configured".to_owned()),
         _ => None,
     };
-    situation.asked.iter().filter_map(shown).collect()
+    situation.asked.iter().filter_map(describe).collect()
 }
 
+/// Decides as an agent that already manages `synchronous_standby_names` and has confirmed `/sync`.
 fn decided(situation: &mut Situation) -> Decision {
     (situation.state.sync.decides_names, situation.state.sync.confirmed) = (true, true);
     situation.decide()
 }
 
 #[test]
-fn switching_on_ends_with_a_proven_standby_in_the_key() {
+fn enabling_synchronous_mode_lists_caught_up_standby() {
     let mut situation = leader(json!(true), "", &[("b", Async, 1000), ("c", Async, 900)]);
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), ["a/0/", "'b'", "a/0/b"]);
@@ -90,7 +91,7 @@ fn switching_on_ends_with_a_proven_standby_in_the_key() {
 }
 
 #[test]
-fn slow_store_does_not_starve_the_choice_of_standbys() {
+fn slow_store_does_not_starve_standby_selection() {
     let mut situation = key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
     situation.cfg.loop_wait = situation.now.saturating_since(situation.obs.cycle_started) / 2;
     decided(&mut situation);
@@ -98,14 +99,14 @@ fn slow_store_does_not_starve_the_choice_of_standbys() {
 }
 
 #[test]
-fn a_standby_behind_the_barrier_is_awaited_and_not_listed() {
+fn standby_is_listed_only_after_reaching_barrier() {
     let mut situation = key(leader(json!(true), "", &[("b", Async, 999)]), "a", 0, &[]);
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), ["'b'"]);
-    // It has come so far: the next pass knows the barrier.
+    // `b` reaches the barrier. The next pass uses the remembered barrier, although the primary has written more WAL.
     situation.state = decision.state;
     situation.asked.clear();
-    let mut sample = situation.obs.synchronous.clone().expect("sampled");
+    let mut sample = situation.obs.synchronous.clone().expect("the leader has a sample");
     sample.names = "b".to_owned();
     sample.flushed = Lsn(5000);
     (sample.walsenders[0].sync, sample.walsenders[0].flushed) = (Sync, Some(Lsn(1000)));
@@ -114,33 +115,39 @@ fn a_standby_behind_the_barrier_is_awaited_and_not_listed() {
     assert_eq!(changes(&situation), ["a/0/b"]);
 }
 
+/// The lost standby is removed from `/sync` first, and its replacement is added last.
+/// Must hold: case 63
 #[test]
-fn hard_case_63_a_lost_standby_leaves_the_key_first_and_another_enters_it_last() {
+fn lost_standby_is_replaced_in_safe_order() {
     let mut situation = key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
     decided(&mut situation);
     assert_eq!(changes(&situation), ["a/0/", "'c'", "a/0/c"]);
 }
 
+/// `/sync` keeps only the standbys that are proven to have every commit.
+/// Must hold: case 66
 #[test]
-fn hard_case_66_what_was_changed_by_hand_is_repaired_by_what_is_proven() {
-    let mut text = key(leader(json!(true), "", &[("b", Async, 1000)]), "a", 0, &["b"]);
-    decided(&mut text);
-    assert_eq!(changes(&text), ["a/0/", "'b'", "a/0/b"], "commits did not wait for b: it is listed again when it has them");
-    let mut listed = key(leader(json!(true), "b", &[("b", Sync, 1000), ("c", Async, 10)]), "a", 0, &["b", "c"]);
-    decided(&mut listed);
-    assert_eq!(changes(&listed), ["a/0/b"], "nobody ever waited for c");
+fn manual_changes_to_names_or_sync_key_are_repaired() {
+    let mut edited_names = key(leader(json!(true), "", &[("b", Async, 1000)]), "a", 0, &["b"]);
+    decided(&mut edited_names);
+    assert_eq!(changes(&edited_names), ["a/0/", "'b'", "a/0/b"], "commits did not wait for b, so it is listed again once it has them");
+    let mut edited_key = key(leader(json!(true), "b", &[("b", Sync, 1000), ("c", Async, 10)]), "a", 0, &["b", "c"]);
+    decided(&mut edited_key);
+    assert_eq!(changes(&edited_key), ["a/0/b"], "commits never waited for c");
 }
 
+/// Must hold: case 67
 #[test]
-fn hard_case_67_names_that_nobody_answers_to_are_taken_out_of_the_text() {
+fn disconnected_standby_is_removed_from_standby_names() {
     let mut situation = key(leader(json!(true), "2 (b,c)", &[("b", Sync, 1000)]), "a", 0, &["b"]);
     decided(&mut situation);
     assert_eq!(changes(&situation), ["'b'"]);
 }
 
-/// A member that was renamed in pause, while its server went on.
+/// The leader was renamed in maintenance mode, while its server kept running.
+/// Must hold: case 69
 #[test]
-fn hard_case_69_a_key_that_names_another_leader_is_taken_over() {
+fn leader_takes_over_sync_key_naming_another_leader() {
     let mut situation = key(leader(json!(true), "b", &[("b", Sync, 1000)]), "former", 0, &["b"]);
     decided(&mut situation);
     assert_eq!(changes(&situation), ["a/0/", "a/0/b"]);
@@ -148,7 +155,7 @@ fn hard_case_69_a_key_that_names_another_leader_is_taken_over() {
 
 /// Must hold: SAF10
 #[test]
-fn a_refused_write_ends_the_pass() {
+fn refused_sync_key_write_prevents_further_changes() {
     let mut situation = key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
     situation.written = false;
     let decision = decided(&mut situation);
@@ -157,7 +164,7 @@ fn a_refused_write_ends_the_pass() {
 }
 
 #[test]
-fn text_that_cannot_be_set_ends_the_pass_before_anybody_is_listed() {
+fn standby_is_not_listed_if_standby_names_cannot_be_set() {
     let mut situation = key(leader(json!(true), "", &[("b", Async, 1000)]), "a", 0, &[]);
     situation.names_settable = false;
     decided(&mut situation);
@@ -165,7 +172,7 @@ fn text_that_cannot_be_set_ends_the_pass_before_anybody_is_listed() {
 }
 
 #[test]
-fn a_standby_that_gives_up_its_duty_is_replaced() {
+fn synchronous_standby_tagged_nosync_is_replaced() {
     let mut situation = key(leader(json!(true), "b", &[("b", Sync, 1000), ("c", Async, 1000)]), "a", 0, &["b"]);
     let b = situation.view.members.iter_mut().find(|member| member.name == "b").expect("b is a member");
     b.record.tags.0.insert("nosync".to_owned(), json!(true));
@@ -173,8 +180,9 @@ fn a_standby_that_gives_up_its_duty_is_replaced() {
     assert_eq!(changes(&situation), ["a/0/", "'c'", "a/0/c"]);
 }
 
+/// The initial states are no synchronous standby, `synchronous_mode: on`, and a quorum that has lost a standby.
 #[test]
-fn a_quorum_is_reached_from_nothing_from_the_named_mode_and_from_an_older_quorum() {
+fn quorum_mode_converges_from_different_initial_states() {
     let both = [("b", Async, 1000), ("c", Async, 1000)];
     let mut fresh = leader(json!("quorum"), "", &both);
     let decision = decided(&mut fresh);
@@ -191,9 +199,9 @@ fn a_quorum_is_reached_from_nothing_from_the_named_mode_and_from_an_older_quorum
     assert_eq!(changes(&smaller), ["'ANY 1 (c)'", "a/0/c"]);
 }
 
-/// Must hold: X6
+/// Must hold: X6, case 72
 #[test]
-fn hard_case_72_after_quorum_mode_a_listed_standby_has_to_prove_itself() {
+fn standby_listed_in_quorum_mode_must_catch_up_in_on_mode() {
     let mut situation =
         key(leader(json!(true), "ANY 1 (b,c)", &[("b", SyncWord::Quorum, 999), ("c", SyncWord::Quorum, 100)]), "a", 1, &["b", "c"]);
     decided(&mut situation);
@@ -201,7 +209,7 @@ fn hard_case_72_after_quorum_mode_a_listed_standby_has_to_prove_itself() {
 }
 
 #[test]
-fn after_a_promotion_voters_have_a_moment_to_connect() {
+fn voters_get_one_cycle_to_connect_after_promotion() {
     let mut situation = key(leader(json!("quorum"), "ANY 1 (b,c)", &[]), "a", 1, &["b", "c"]);
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), Vec::<String>::new());
@@ -213,8 +221,9 @@ fn after_a_promotion_voters_have_a_moment_to_connect() {
     assert_eq!(changes(&situation), ["a/0/", "''"]);
 }
 
+/// The warning has Patroni's wording.
 #[test]
-fn only_strict_mode_warns_of_missing_standbys_in_patronis_words_and_only_once() {
+fn only_strict_mode_warns_once_about_missing_standbys() {
     let line = "No active replication connections from Patroni members and synchronous_mode_strict is requested";
     for strict in [true, false] {
         for mut situation in [key(leader(json!(true), "b", &[]), "a", 0, &["b"]), key(leader(json!("quorum"), "", &[]), "a", 0, &[])] {
@@ -229,7 +238,7 @@ fn only_strict_mode_warns_of_missing_standbys_in_patronis_words_and_only_once() 
 
 /// Must hold: case 62, SAF11
 #[test]
-fn strict_mode_waits_for_the_listed_standby_or_else_for_the_placeholder() {
+fn strict_mode_waits_for_listed_standby_or_placeholder() {
     let mut listed = key(leader(json!(true), "b", &[]), "a", 0, &["b"]);
     listed.cfg.synchronous_mode_strict = true;
     decided(&mut listed);
@@ -250,12 +259,12 @@ fn strict_mode_waits_for_the_listed_standby_or_else_for_the_placeholder() {
 
     let mut relaxed = key(leader(json!("quorum"), "ANY 1 (*)", &[]), "a", 0, &[]);
     decided(&mut relaxed);
-    assert_eq!(changes(&relaxed), ["''"], "alone and not strict: commits go on");
+    assert_eq!(changes(&relaxed), ["''"], "without strict mode, commits continue without a standby");
 }
 
 /// Must hold: case 80
 #[test]
-fn switching_off_clears_the_key_first_and_gives_the_configured_text_back() {
+fn disabling_synchronous_mode_deletes_key_then_restores_names() {
     let mut situation = key(leader(json!(false), "b", &[("b", Sync, 1000)]), "a", 0, &["b"]);
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), ["delete", "configured"]);
@@ -269,48 +278,49 @@ fn switching_off_clears_the_key_first_and_gives_the_configured_text_back() {
     let mut refused = key(leader(json!(false), "b", &[("b", Sync, 1000)]), "a", 0, &["b"]);
     refused.written = false;
     decided(&mut refused);
-    assert_eq!(changes(&refused), ["delete"], "as long as somebody may go by the key");
+    assert_eq!(changes(&refused), ["delete"], "the names are kept while an election may still rely on /sync");
 }
 
 #[test]
-fn an_agent_that_was_restarted_keeps_what_is_in_force() {
+fn restarted_agent_keeps_current_synchronous_standby() {
     let mut situation = key(leader(json!(true), "b", &[("b", Sync, 10)]), "a", 0, &["b"]);
     let decision = situation.decide();
-    assert_eq!(changes(&situation), ["'b'", "a/0/b"], "it takes over the decision, and confirms the key");
+    assert_eq!(changes(&situation), ["'b'", "a/0/b"], "the agent sets the same names again, and confirms /sync");
     assert!(decision.state.sync.decides_names && decision.state.sync.confirmed);
 }
 
-/// A write of unknown outcome may arrive later, over what was decided meanwhile on a view without it.
+/// A write with an unknown outcome may be applied later, and overwrite changes that were decided on a view without it.
 /// Must hold: X22
 #[test]
-fn after_a_write_of_unknown_outcome_the_key_is_confirmed_before_anything_is_changed() {
-    let lost = || key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
-    let mut unknown = lost();
+fn sync_key_is_confirmed_after_write_with_unknown_outcome() {
+    let standby_lost = || key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
+    let mut unknown = standby_lost();
     (unknown.written, unknown.unknown) = (false, true);
     let decision = decided(&mut unknown);
     assert_eq!(changes(&unknown), ["a/0/"]);
     assert!(!decision.state.sync.confirmed);
 
-    // The next view does not show it.
-    let mut next = lost();
+    // The next view does not show the write.
+    let mut next = standby_lost();
     next.state = decision.state;
     next.decide();
     assert_eq!(changes(&next), ["a/0/b", "a/0/", "'c'", "a/0/c"]);
 
-    let mut again = lost();
+    let mut again = standby_lost();
     again.state.sync.decides_names = true;
     (again.written, again.unknown) = (false, true);
     let decision = again.decide();
-    assert_eq!(changes(&again), ["a/0/b"], "nothing is built on what is not confirmed");
+    assert_eq!(changes(&again), ["a/0/b"], "no change is made until /sync is confirmed");
     assert!(says(&decision, Severity::Warning, "Updating sync state failed"));
 
-    let mut refused = lost();
+    let mut refused = standby_lost();
     refused.written = false;
-    assert!(decided(&mut refused).state.sync.confirmed, "a refused write never arrives");
+    assert!(decided(&mut refused).state.sync.confirmed, "a refused write is never applied later");
 }
 
+/// The agent retries in the next pass, and postpones a promotion until the configured names are restored.
 #[test]
-fn text_that_could_not_be_given_back_is_given_back_by_the_next_pass_and_before_a_promotion() {
+fn failed_restore_of_configured_names_is_retried() {
     let mut situation = key(leader(json!(false), "b", &[("b", Sync, 1000)]), "a", 0, &[]);
     situation.view.sync = SyncState::default();
     situation.names_settable = false;
@@ -330,33 +340,33 @@ fn text_that_could_not_be_given_back_is_given_back_by_the_next_pass_and_before_a
 }
 
 #[test]
-fn a_pass_ends_with_its_period_and_the_next_one_goes_on() {
+fn overdue_cycle_skips_standby_changes_but_not_promotion() {
     let overdue = |mut situation: Situation| {
         situation.now = situation.obs.cycle_started + situation.cfg.loop_wait;
         decided(&mut situation);
         changes(&situation)
     };
     let standby_lost = key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
-    assert_eq!(overdue(standby_lost), Vec::<String>::new(), "the lock comes first");
+    assert_eq!(overdue(standby_lost), Vec::<String>::new(), "renewing the lock takes precedence");
     let named = key(leader(json!(true), "", &[("b", Async, 1000)]), "a", 0, &[]);
     assert_eq!(overdue(named), Vec::<String>::new());
     let mut promotion = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     promotion.now = promotion.obs.cycle_started + promotion.cfg.loop_wait;
-    assert_eq!(promotion.line(), PROMOTED, "what a promotion waits for is no pass");
+    assert_eq!(promotion.line(), PROMOTED, "the time limit does not apply to the changes that a promotion needs");
 }
 
 /// The crashed primary's agent has restarted and not set `synchronous_standby_names` yet. `/sync` lists `b`.
 #[test]
-fn a_crashed_primary_is_started_as_one_only_by_an_agent_that_knows_whom_commits_wait_for() {
+fn crashed_primary_starts_read_only_until_agent_has_set_names() {
     let crashed = || {
         let mut situation = key(in_mode(Situation::stopped(Role::Primary), json!(true), false), "a", 0, &["b"]).led_by("a");
         situation.obs.server.state = ServerState::Running;
         situation.obs.rewind_policy.can_rewind = false;
         situation.control_state("in production")
     };
-    let mut knows = crashed();
-    knows.state.sync.decides_names = true;
-    assert_eq!(knows.line(), "starting primary after failure");
+    let mut names_set = crashed();
+    names_set.state.sync.decides_names = true;
+    assert_eq!(names_set.line(), "starting primary after failure");
     assert_eq!(crashed().line(), "starting as readonly because i had the session lock");
     let mut off = crashed();
     off.cfg = global(json!({}));
@@ -364,16 +374,16 @@ fn a_crashed_primary_is_started_as_one_only_by_an_agent_that_knows_whom_commits_
 }
 
 #[test]
-fn without_an_answer_of_the_server_nothing_is_changed() {
+fn synchronous_state_is_unchanged_without_server_sample() {
     let mut situation = key(leader(json!(true), "b", &[]), "a", 0, &["b"]);
     situation.obs.synchronous = None;
     decided(&mut situation);
     assert_eq!(changes(&situation), Vec::<String>::new());
 }
 
-/// Must hold: P17-8
+/// Must hold: P17-8, case 68
 #[test]
-fn hard_case_68_a_stranger_with_the_name_of_the_leader_is_never_chosen() {
+fn receiver_with_leader_name_is_never_synchronous() {
     let mut situation = key(leader(json!(true), "", &[("a", Async, 1000)]), "a", 0, &[]);
     situation.view.members = vec![member("a")];
     decided(&mut situation);
@@ -382,7 +392,7 @@ fn hard_case_68_a_stranger_with_the_name_of_the_leader_is_never_chosen() {
 
 /// Must hold: SAF9
 #[test]
-fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
+fn manually_promoted_leader_blocks_commits_until_in_sync_key() {
     let hold = format!("'{}'", crate::types::sync_names::PLACEHOLDER);
     let promoted = || key(leader(json!(true), "", &[]), "b", 0, &["c"]).paused();
     let mut refused = promoted();
@@ -403,7 +413,7 @@ fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
 /// The agent has restarted since the promotion, so it has never seen this server as a standby.
 /// Must hold: SAF9
 #[test]
-fn in_quorum_mode_held_commits_are_released_only_after_the_key_names_the_leader() {
+fn quorum_leader_blocks_commits_until_sync_key_names_it() {
     let mut situation = key(leader(json!("quorum"), "", &[("c", Async, 1000)]), "b", 1, &["a", "c"]);
     situation.decide();
     let hold = format!("'ANY 1 ({})'", crate::types::sync_names::PLACEHOLDER);

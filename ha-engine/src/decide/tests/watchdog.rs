@@ -9,33 +9,33 @@ use crate::types::observation::{DataDir, Monitor, PrimaryMonitor, TaskKind, Watc
 use crate::types::severity::Severity;
 
 const ARMED: WatchdogObservation = WatchdogObservation { wanted: true, running: true, usable: true };
-const AT_REST: WatchdogObservation = WatchdogObservation { wanted: true, running: false, usable: true };
+const DISARMED: WatchdogObservation = WatchdogObservation { wanted: true, running: false, usable: true };
 const UNUSABLE: WatchdogObservation = WatchdogObservation { wanted: true, running: false, usable: false };
 
 impl Situation {
-    fn watched(mut self, watchdog: WatchdogObservation) -> Self {
+    fn with_watchdog(mut self, watchdog: WatchdogObservation) -> Self {
         self.obs.watchdog = watchdog;
         self
     }
 
-    fn broken(mut self) -> Self {
+    fn with_broken_watchdog(mut self) -> Self {
         self.watchdog_works = false;
-        self.watched(AT_REST)
+        self.with_watchdog(DISARMED)
     }
 }
 
 #[test]
-fn a_primary_whose_required_watchdog_cannot_be_armed_steps_down() {
-    let mut situation = Situation::primary().led_by("a").broken();
+fn primary_steps_down_if_required_watchdog_cannot_be_armed() {
+    let mut situation = Situation::primary().led_by("a").with_broken_watchdog();
     let decision = situation.decide();
     assert_eq!(decision.message, "Demoting self because watchdog could not be activated");
     assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
 }
 
-/// Must hold: P20-5
+/// Must hold: P20-5, case 34
 #[test]
-fn hard_case_34_e2_a_standby_whose_required_watchdog_cannot_be_armed_gives_the_lock_back() {
-    for mut situation in [Situation::replica().led_by("a").broken(), Situation::replica().broken()] {
+fn winner_releases_lock_if_required_watchdog_cannot_be_armed() {
+    for mut situation in [Situation::replica().led_by("a").with_broken_watchdog(), Situation::replica().with_broken_watchdog()] {
         let situation = &mut situation;
         situation.peers.extend([("b".to_owned(), standby_answer(900)), ("c".to_owned(), standby_answer(900))]);
         let decision = situation.decide();
@@ -45,45 +45,46 @@ fn hard_case_34_e2_a_standby_whose_required_watchdog_cannot_be_armed_gives_the_l
     }
 }
 
+/// A leader whose watchdog is not armed tries to arm it in every cycle.
 /// Must hold: P20-6, SAF20
 #[test]
-fn the_watchdog_is_armed_before_the_promotion_and_asked_for_in_every_cycle_of_a_leader_that_has_none() {
-    let mut promoting = Situation::replica().led_by("a").watched(AT_REST);
+fn watchdog_is_armed_before_promotion_and_on_unarmed_leader() {
+    let mut promoting = Situation::replica().led_by("a").with_watchdog(DISARMED);
     assert!(matches!(promoting.decide().task, Some(Task::Promote { .. })));
     assert!(promoting.asked.contains(&Ask::ActivateWatchdog));
 
-    let mut leading = Situation::primary().led_by("a").watched(AT_REST);
+    let mut leading = Situation::primary().led_by("a").with_watchdog(DISARMED);
     leading.decide();
     assert!(leading.asked.contains(&Ask::ActivateWatchdog));
 
     for mut situation in [
-        Situation::primary().led_by("a").watched(ARMED),
+        Situation::primary().led_by("a").with_watchdog(ARMED),
         Situation::primary().led_by("a"),
-        Situation::primary().led_by("a").paused().watched(AT_REST),
-        Situation::replica().led_by("b").watched(AT_REST),
+        Situation::primary().led_by("a").paused().with_watchdog(DISARMED),
+        Situation::replica().led_by("b").with_watchdog(DISARMED),
     ] {
         situation.decide();
         assert!(!situation.asked.contains(&Ask::ActivateWatchdog), "{:?}", situation.obs.watchdog);
     }
 }
 
-/// Must hold: P20-5
+/// Must hold: P20-5, case 33
 #[test]
-fn hard_case_33_q11_a_node_whose_required_watchdog_is_unusable_does_not_race() {
-    let mut situation = Situation::replica().watched(UNUSABLE);
+fn node_with_unusable_required_watchdog_does_not_take_lock() {
+    let mut situation = Situation::replica().with_watchdog(UNUSABLE);
     let decision = situation.decide();
     assert!(says(&decision, Severity::Warning, "Watchdog device is not usable"));
     assert!(!situation.asked.contains(&Ask::AcquireLock));
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_))));
     // The others do not defer to such a candidate, so it must not take the lock either.
-    let mut named = Situation::replica().watched(UNUSABLE).requested(None, Some("a"));
+    let mut named = Situation::replica().with_watchdog(UNUSABLE).requested(None, Some("a"));
     named.decide();
     assert!(!named.asked.contains(&Ask::AcquireLock));
 }
 
 #[test]
-fn a_new_cluster_whose_required_watchdog_cannot_be_armed_is_given_up() {
-    let mut situation = Situation::primary().broken();
+fn bootstrap_is_cancelled_if_required_watchdog_cannot_be_armed() {
+    let mut situation = Situation::primary().with_broken_watchdog();
     situation.state.server.bootstrapping = true;
     situation.state.server.critical = Critical::Done(true);
     let decision = situation.decide();
@@ -92,35 +93,35 @@ fn a_new_cluster_whose_required_watchdog_cannot_be_armed_is_given_up() {
     assert!(decision.commands.iter().any(|command| matches!(command, Command::Exit(_))));
 }
 
-fn lets_go(situation: Situation) -> bool {
-    situation.watched(ARMED).decide().commands.contains(&Command::DisableWatchdog)
+fn disarms(situation: Situation) -> bool {
+    situation.with_watchdog(ARMED).decide().commands.contains(&Command::DisableWatchdog)
 }
 
 /// Must hold: P20-3
 #[test]
-fn a_pause_lets_the_watchdog_go() {
-    assert!(lets_go(Situation::primary().led_by("a").paused()));
+fn maintenance_mode_disarms_watchdog() {
+    assert!(disarms(Situation::primary().led_by("a").paused()));
 }
 
 #[test]
-fn a_server_that_does_not_run_as_a_primary_lets_the_watchdog_go() {
+fn watchdog_is_disarmed_when_server_is_not_running_as_primary() {
     for leader in ["a", "b"] {
         let mut failed = Situation::stopped(Role::Primary).led_by(leader);
         failed.state.server.recovering = true;
-        assert!(lets_go(failed), "{leader}");
+        assert!(disarms(failed), "{leader}");
     }
-    assert!(lets_go(Situation::stopped(Role::Replica).led_by("a").control_state("shut down in recovery")));
+    assert!(disarms(Situation::stopped(Role::Replica).led_by("a").control_state("shut down in recovery")));
     let mut empty = Situation::stopped(Role::Primary).led_by("a");
     empty.obs.server.data_dir = DataDir::Empty;
-    assert!(lets_go(empty));
-    // A standby that has given the lock back, or lost it before it was promoted.
-    assert!(lets_go(Situation::replica().led_by("b")));
-    assert!(lets_go(Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: true })));
+    assert!(disarms(empty));
+    // A standby that has released the lock, or lost it before its promotion.
+    assert!(disarms(Situation::replica().led_by("b")));
+    assert!(disarms(Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: true })));
 }
 
 #[test]
-fn a_standby_without_the_store_disarms_the_watchdog_unless_its_promotion_continues() {
-    let elected = || Situation::replica().led_by("a").watched(ARMED);
+fn store_outage_disarms_watchdog_unless_promotion_continues() {
+    let elected = || Situation::replica().led_by("a").with_watchdog(ARMED);
     let promoting = |pre_promote_pending| elected().busy(TaskKind::Promote { pre_promote_pending });
     let mut failsafe = promoting(true);
     failsafe.cfg.failsafe_mode = true;
@@ -128,7 +129,7 @@ fn a_standby_without_the_store_disarms_the_watchdog_unless_its_promotion_continu
         ("idle", elected(), [false, true]),
         ("in pre_promote", promoting(true), [true, true]),
         ("past pre_promote", promoting(false), [false, false]),
-        ("no device", promoting(true).watched(AT_REST), [false, false]),
+        ("no device", promoting(true).with_watchdog(DISARMED), [false, false]),
         ("failsafe mode", failsafe, [false, false]),
     ] {
         situation.store_lost = true;
@@ -137,29 +138,29 @@ fn a_standby_without_the_store_disarms_the_watchdog_unless_its_promotion_continu
     }
 }
 
-/// SAF20: never disarmed while clients may commit.
+/// The watchdog is never disarmed while clients can commit.
 /// Must hold: SAF20
 #[test]
-fn a_primary_that_leads_or_still_runs_keeps_its_watchdog() {
-    assert!(!lets_go(Situation::primary().led_by("a")));
-    // It is restarted as a primary.
-    assert!(!lets_go(Situation::stopped(Role::Primary).led_by("a").control_state("in production").crashed()));
+fn watchdog_stays_armed_while_primary_leads_or_runs() {
+    assert!(!disarms(Situation::primary().led_by("a")));
+    // The crashed server is restarted as a primary.
+    assert!(!disarms(Situation::stopped(Role::Primary).led_by("a").control_state("in production").crashed()));
     // The stop disarms the watchdog once the clients are gone.
-    assert!(!lets_go(Situation::primary().led_by("b")));
-    assert!(!lets_go(Situation::replica().led_by("a")), "about to be promoted");
+    assert!(!disarms(Situation::primary().led_by("b")));
+    assert!(!disarms(Situation::replica().led_by("a")), "about to be promoted");
     let mut lost = Situation::primary().led_by("a");
     lost.store_lost = true;
-    assert!(!lets_go(lost));
+    assert!(!disarms(lost));
     let mut promoting = Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: false });
     promoting.obs.server.role = Role::Promoted;
-    assert!(!lets_go(promoting));
-    let mut silent = Situation::primary().led_by("a").busy(TaskKind::Demote);
-    silent.obs.server.monitor = Monitor::Failed;
-    assert!(!lets_go(silent));
+    assert!(!disarms(promoting));
+    let mut unresponsive = Situation::primary().led_by("a").busy(TaskKind::Demote);
+    unresponsive.obs.server.monitor = Monitor::Failed;
+    assert!(!disarms(unresponsive));
     let mut bootstrapping = Situation::primary();
     bootstrapping.state.server.bootstrapping = true;
     bootstrapping.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(1), lsn: dcs_core::model::Lsn(1) });
-    assert!(!lets_go(bootstrapping));
+    assert!(!disarms(bootstrapping));
 }
 
 impl Situation {

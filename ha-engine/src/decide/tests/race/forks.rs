@@ -1,4 +1,4 @@
-//! Standbys on a timeline that the cluster has not adopted. Rewinding is off.
+//! Standbys on a fork, which is a timeline that the cluster has not adopted. Rewinding is off.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn forked_at(at: Option<u64>) -> Standing {
     Standing { fork: Some(Fork { at: at.map(Lsn), ..Fork::default() }), ..Standing::default() }
 }
 
-/// This node at 1000 on timeline 2, which left timeline 1 at 800.
+/// Returns a standby at 1000 on timeline 2, which branched off timeline 1 at 800.
 fn on_second_timeline(streams: bool) -> Situation {
     let mut situation = Situation::replica();
     (situation.own_timeline, situation.obs.rewind_policy) = (Some(Timeline(2)), Default::default());
@@ -38,7 +38,7 @@ fn takes_lock(mut situation: Situation) -> bool {
 
 /// Must hold: X2
 #[test]
-fn wal_is_classified_against_a_history_with_a_skipped_id() {
+fn wal_is_classified_against_history_with_skipped_timeline() {
     let lineage = Lineage::of(&Situation::replica().history(&[(1, 100), (3, 300)]).view, Default::default());
     let shared = |upto| History::Shared { upto: Lsn(upto) };
     let classes = [1, 2, 3, 4, 5].map(|timeline| lineage.classify(&"b".into(), Some(Timeline(timeline)), Lsn(200), None));
@@ -48,7 +48,7 @@ fn wal_is_classified_against_a_history_with_a_skipped_id() {
         (&[(1, 110)], Some(100)),
         (&[(1, 100), (2, 150), (3, 300)], Some(100)),
         (&[(1, 100), (3, 300), (4, 450)], Some(450)),
-        // Timeline 5 may be a leader's.
+        // Timeline 5 may belong to a leader.
         (&[(1, 100), (3, 300), (4, 450), (5, 999)], None),
         (&[], None),
     ] {
@@ -57,7 +57,7 @@ fn wal_is_classified_against_a_history_with_a_skipped_id() {
 }
 
 #[test]
-fn a_standby_finds_its_own_fork_and_a_follower_finds_none() {
+fn standby_detects_fork_only_if_it_left_leader_history() {
     let led_on_second = |switch| {
         let mut situation = on_second_timeline(false).led_by("b").history(&[(1, switch)]);
         situation.view.members[1].record.timeline = Some(Timeline(2));
@@ -69,20 +69,21 @@ fn a_standby_finds_its_own_fork_and_a_follower_finds_none() {
     };
     for (what, mut situation, is_forked) in [
         ("an archive-fed standby whose timeline was adopted", once_ahead(800), false),
-        ("one whose timeline ID was reused", once_ahead(900), true),
+        ("a standby whose timeline ID was reused", once_ahead(900), true),
         ("a leader on a lower timeline", on_second_timeline(false).led_by("b"), true),
         ("a cascade from a fork", on_second_timeline(true).led_by("b").tagged("replicatefrom", json!("c")), true),
         ("the same ID with another switch point", led_on_second(900), true),
         ("a lost connection", led_on_second(800), false),
         ("an outdated member key", on_second_timeline(true).led_by("b"), false),
-        ("a leader that died before it published", on_second_timeline(false).paused(), false),
+        ("a leader that failed before it published its timeline", on_second_timeline(false).paused(), false),
     ] {
         assert_eq!(situation.decide().state.timelines.fork, is_forked.then_some(Fork { at: Some(Lsn(800)), ..Fork::default() }), "{what}");
     }
 }
 
+/// A promotion after an election is not a fork.
 #[test]
-fn a_manual_promotion_is_a_fork_even_without_the_store_and_an_elected_one_is_not() {
+fn manual_promotion_counts_as_fork_even_without_store() {
     for store_lost in [false, true] {
         for (mut before, is_forked) in [(Situation::replica().led_by("b"), true), (Situation::replica(), false)] {
             let mut promoted = Situation { store_lost, ..Situation::primary().led_by("b") };
@@ -94,8 +95,8 @@ fn a_manual_promotion_is_a_fork_even_without_the_store_and_an_elected_one_is_not
 }
 
 #[test]
-fn after_a_store_rollback_only_a_manual_promotion_counts_as_a_fork() {
-    // The fork first gets some time to report its branch point.
+fn only_manual_promotion_counts_as_fork_after_store_rollback() {
+    // The election first waits briefly for the forked member to report its branch point.
     for (history, free_for, wins) in [("promoted", 0, false), ("promoted", 11, true), ("forked", 0, false), ("forked", 11, false)] {
         let mut situation = Situation::replica().peer("c", on_timeline(standby_answer(5000), 2));
         situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(free_for)));
@@ -105,7 +106,7 @@ fn after_a_store_rollback_only_a_manual_promotion_counts_as_a_fork() {
 }
 
 #[test]
-fn after_a_store_outage_unknown_members_get_time_to_register() {
+fn election_after_store_outage_waits_for_members_to_register() {
     for store_lost in [false, true] {
         let mut before = Situation { store_lost, ..Situation::replica().led_by("b") };
         before.state.cluster.store_reached_at = Some(dcs_core::Moment::ZERO);
@@ -118,7 +119,7 @@ fn after_a_store_outage_unknown_members_get_time_to_register() {
 
 /// Must hold: SAF6
 #[test]
-fn a_fork_counts_only_up_to_its_branch_point() {
+fn fork_counts_only_up_to_its_branch_point() {
     let against = |position| {
         let state = on_second_timeline(false).led_by("b").decide().state;
         let mut situation = Situation { state, ..on_second_timeline(false) }.peer("c", standby_answer(position));
@@ -126,25 +127,25 @@ fn a_fork_counts_only_up_to_its_branch_point() {
         situation
     };
     assert_eq!([799, 800, 900].map(against).map(takes_lock), [true, false, false]);
-    assert!(against(2000).decide().state.timelines.misleads_by_position, "an older agent would defer to its timeline ID");
-    assert!(takes_lock(against(900).requested(None, Some("a"))), "an operator may choose it");
+    assert!(against(2000).decide().state.timelines.misleads_by_position, "an older agent would defer to the fork's timeline ID");
+    assert!(takes_lock(against(900).requested(None, Some("a"))), "a manual failover may choose the fork");
     let leader_is_member = || Situation { view: Situation::replica().view, ..against(700) };
-    assert!(!takes_lock(leader_is_member().requested(Some("b"), Some("a"))), "a switchover may not");
+    assert!(!takes_lock(leader_is_member().requested(Some("b"), Some("a"))), "a switchover must not choose the fork");
     assert!(!takes_lock(leader_is_member()), "the leader's agent may only be restarting");
 
-    let beside = |standing| {
+    let wins_against = |standing| {
         let mut situation = Situation::replica().peer("c", on_timeline(standby_answer(5000), 2));
         situation.standings.insert("c", standing);
         takes_lock(situation)
     };
     assert_eq!(
-        [forked_at(Some(1000)), forked_at(None), forked_at(Some(1001)), Standing::default()].map(beside),
+        [forked_at(Some(1000)), forked_at(None), forked_at(Some(1001)), Standing::default()].map(wins_against),
         [true, true, false, false]
     );
 }
 
 #[test]
-fn a_fork_that_its_agent_does_not_report_is_seen_in_the_member_key() {
+fn unreported_fork_is_detected_from_member_key() {
     for (replication_state, wins) in [(None, true), (Some("streaming".to_owned()), false)] {
         let mut before = Situation::replica().led_by("b");
         (before.view.members[2].record.timeline, before.view.members[2].record.replication_state) = (Some(Timeline(2)), replication_state);
@@ -153,8 +154,9 @@ fn a_fork_that_its_agent_does_not_report_is_seen_in_the_member_key() {
     }
 }
 
+/// The switchover request names no candidate. A forked member that does not report its fork would otherwise take the lock.
 #[test]
-fn the_leader_names_a_candidate_only_beside_a_fork_that_would_take_the_lock() {
+fn leader_names_candidate_only_if_fork_could_win_switchover() {
     for (timeline, standing, named) in
         [(2, Standing::default(), Some("b".into())), (2, forked_at(Some(800)), None), (1, Standing::default(), None)]
     {
@@ -168,7 +170,7 @@ fn the_leader_names_a_candidate_only_beside_a_fork_that_would_take_the_lock() {
 }
 
 #[test]
-fn a_leader_publishes_its_new_timeline_before_it_steps_down() {
+fn leader_publishes_new_timeline_before_stepping_down() {
     let leader = Situation { files: on_second_timeline(false).files, ..Situation::primary() };
     let mut leader = leader.led_by("a").requested(Some("a"), None).peer("b", on_timeline(standby_answer(1000), 2));
     leader.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
@@ -176,8 +178,9 @@ fn a_leader_publishes_its_new_timeline_before_it_steps_down() {
     assert!(decision.task.is_some() && decision.commands.iter().any(|command| matches!(command, Command::WriteHistory(_))));
 }
 
+/// Another node has held the lock since, but never wrote `/sync`.
 #[test]
-fn the_leader_in_the_sync_key_is_not_barred_by_a_lock_holder_that_never_wrote_it() {
+fn leader_in_sync_key_stays_eligible_after_other_lock_holder() {
     for (leader, wins) in [("a", true), ("b", false)] {
         let mut situation = on_second_timeline(false);
         (situation.cfg.synchronous_mode, situation.state.timelines.stray.lacks_commits) = (crate::settings::SyncMode::On, true);
@@ -187,7 +190,7 @@ fn the_leader_in_the_sync_key_is_not_barred_by_a_lock_holder_that_never_wrote_it
 }
 
 #[test]
-fn the_leader_and_the_forecast_agree_on_a_member_that_would_refuse() {
+fn leader_and_forecast_agree_on_ineligible_member() {
     let failed = Standing { barred: Some(Reason::PromotionFailed), ..Standing::default() };
     for (standing, refusal) in [(Standing::default(), None), (failed, Some("pre_promote")), (forked_at(Some(900)), Some("diverged"))] {
         let mut leader = Situation::primary().led_by("a").requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
@@ -195,14 +198,14 @@ fn the_leader_and_the_forecast_agree_on_a_member_that_would_refuse() {
         assert_eq!(leader.decide().task.is_some(), refusal.is_none());
         let reports = [PeerReport::new("b".into(), standby_answer(1000), Some(standing)), ("c".into(), standby_answer(1000)).into()];
         match (&forecast_from(&leader.view, &leader.cfg, "batman", &reports).standbys[0].1, refusal) {
-            (Prospect::Excluded { reason, .. }, Some(word)) => assert!(reason.contains(word), "{reason}"),
+            (Prospect::Excluded { reason, .. }, Some(keyword)) => assert!(reason.contains(keyword), "{reason}"),
             (prospect, _) => assert_eq!((prospect, refusal), (&Prospect::Wins, None)),
         }
     }
 }
 
 #[test]
-fn a_standing_survives_json_and_has_tags_for_older_members() {
+fn standing_round_trips_through_json_and_legacy_tags() {
     let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/findings.md")).expect("the manual");
     for (reason, code, ..) in REASONS {
         let standing = Standing { barred: Some(*reason), store_rollback: true, ..forked_at(Some(7)) };
@@ -218,7 +221,7 @@ fn a_standing_survives_json_and_has_tags_for_older_members() {
 }
 
 #[test]
-fn manual_promotion_of_a_former_primary_is_noticed() {
+fn manual_promotion_of_former_primary_is_detected() {
     for (holds_lease, is_manual) in [(false, true), (true, false)] {
         let mut standby = Situation::replica().led_by("b");
         standby.obs.server.role = Role::Demoted;
@@ -229,9 +232,9 @@ fn manual_promotion_of_a_former_primary_is_noticed() {
     }
 }
 
-/// The key of `d` had expired when this agent last saw a leader.
+/// The member key of `d` had expired when this agent last saw a leader. `d` may have led during a long store outage of this agent.
 #[test]
-fn absent_member_is_polled_only_by_an_agent_that_may_have_missed_its_term() {
+fn absent_member_is_polled_only_after_missed_term() {
     for has_missed_a_term in [false, true] {
         let mut situation = Situation::replica().peer("d", standby_answer(2000));
         situation.view.members.retain(|member| member.name != "d");
@@ -245,7 +248,7 @@ fn absent_member_is_polled_only_by_an_agent_that_may_have_missed_its_term() {
 /// A standby on timeline 2 was promoted manually to timeline 3, at 900. `/history` shows only the first timeline.
 /// Must hold: SAF6
 #[test]
-fn manual_promotion_counts_up_to_its_origin_if_the_store_has_no_branch_point() {
+fn manual_promotion_without_branch_point_counts_up_to_origin() {
     for store_rollback in [false, true] {
         let origin = Some((Timeline(2), Lsn(900)));
         let standing = Standing { fork: Some(Fork { at: None, is_manual: true, origin }), store_rollback, ..Standing::default() };
@@ -262,7 +265,7 @@ fn manual_promotion_counts_up_to_its_origin_if_the_store_has_no_branch_point() {
 }
 
 #[test]
-fn manually_promoted_standby_reports_its_origin_unless_that_was_a_fork() {
+fn manually_promoted_standby_reports_origin_unless_forked() {
     for was_forked in [false, true] {
         let mut promoted = Situation::primary().paused().led_by("b");
         promoted.state.timelines = Situation::replica().led_by("b").decide().state.timelines;
@@ -275,10 +278,10 @@ fn manually_promoted_standby_reports_its_origin_unless_that_was_a_fork() {
     }
 }
 
-/// The leader's timeline 4 has left timeline 1 at 900. `c` is on the abandoned timeline 3.
+/// The leader's timeline 4 branched off timeline 1 at 900. `c` is on the abandoned timeline 3.
 /// Must hold: SAF6
 #[test]
-fn standby_without_the_last_timeline_waits_briefly_for_a_branch_point() {
+fn standby_on_old_timeline_waits_briefly_for_branch_point() {
     for (own_timeline, seconds_free, branch_point, wins) in
         [(1, 0, None, false), (1, 0, Some(800), true), (1, 10, None, true), (4, 0, None, true)]
     {
@@ -295,7 +298,7 @@ fn standby_without_the_last_timeline_waits_briefly_for_a_branch_point() {
 /// This node failed just after its promotion to timeline 2. `b` then took the lock and wrote `/sync`.
 /// Must hold: LIV12
 #[test]
-fn listed_winner_stays_eligible_until_a_successor_publishes_a_timeline() {
+fn listed_node_is_eligible_until_successor_publishes_timeline() {
     for (what, listed, published, is_manual, wins) in [
         ("no successor", "a", None, false, true),
         ("not listed", "c", None, false, false),
@@ -313,7 +316,7 @@ fn listed_winner_stays_eligible_until_a_successor_publishes_a_timeline() {
 }
 
 #[test]
-fn stray_votes_again_once_a_leader_has_published_a_higher_timeline() {
+fn stray_node_votes_again_once_higher_timeline_is_published() {
     for (what, switches, votes) in
         [("a lower timeline", &[][..], false), ("the same ID", &[(1, 700)], false), ("a higher timeline", &[(1, 700), (2, 900)], true)]
     {

@@ -1,4 +1,4 @@
-//! When a leader takes its lock back, and when it gives the lock up.
+//! When a leader takes its lock again, and when it releases the lock.
 
 use std::time::Duration;
 
@@ -6,8 +6,9 @@ use super::*;
 use crate::decide::tests::global;
 use crate::types::server::RecoveryDiff;
 
+/// The leader was renamed in maintenance mode, so `/sync` has its former name. It must not mistake that name for a successor.
 #[test]
-fn a_leader_that_was_renamed_in_pause_is_not_its_own_successor() {
+fn renamed_leader_recognizes_its_former_name_in_sync_key() {
     let (own, other) = (Some("http://a.example:8008/patroni"), Some("http://old.example:8008/patroni"));
     for (what, address, standby, timeline_of_c, leads) in [
         ("the same address", own, "b", 1, true),
@@ -15,7 +16,7 @@ fn a_leader_that_was_renamed_in_pause_is_not_its_own_successor() {
         ("a successor whose key has expired", None, "b", 1, false),
         ("a new address, with the synchronous standby on this timeline", other, "c", 1, true),
         ("a successor with a standby", other, "c", 2, false),
-        ("a successor whose standby is silent", other, "b", 1, false),
+        ("a successor whose standby does not respond", other, "b", 1, false),
         ("a successor that lists this node", None, "a", 1, false),
     ] {
         let mut situation = Situation::primary().paused().peer("c", on_timeline(standby_answer(1000), timeline_of_c));
@@ -28,8 +29,9 @@ fn a_leader_that_was_renamed_in_pause_is_not_its_own_successor() {
     }
 }
 
+/// Only a lock holder restores `/config`, so the standby leader takes the lock even in maintenance mode. No other member does.
 #[test]
-fn in_a_paused_standby_cluster_only_the_leader_takes_the_lock_to_restore_the_configuration() {
+fn paused_standby_leader_takes_lock_to_restore_config() {
     for (role, from_remote, has_config, leads) in [
         (Role::StandbyLeader, RecoveryDiff::Reload, false, true),
         (Role::Replica, RecoveryDiff::None, false, true),
@@ -43,8 +45,9 @@ fn in_a_paused_standby_cluster_only_the_leader_takes_the_lock_to_restore_the_con
     }
 }
 
+/// The leader keeps the lock if the failure is brief, or if its server is running as a primary.
 #[test]
-fn an_unreadable_control_file_costs_the_lock_unless_it_is_brief_or_the_primary_runs() {
+fn leader_releases_lock_if_control_file_stays_unreadable() {
     let stopped = || Situation::stopped(Role::Primary);
     for (situation, seconds, releases) in
         [(stopped(), 10, true), (Situation::replica(), 10, true), (stopped(), 5, false), (Situation::primary(), 20, false)]
@@ -59,7 +62,7 @@ fn an_unreadable_control_file_costs_the_lock_unless_it_is_brief_or_the_primary_r
 
 /// `b` has led between this primary's decision and its lock request.
 #[test]
-fn an_outdated_primary_that_has_taken_the_lock_is_stopped() {
+fn outdated_primary_is_demoted_after_taking_lock() {
     for is_paused in [false, true] {
         let mut situation = if is_paused { Situation::primary().paused() } else { Situation::primary() };
         situation.cfg.synchronous_mode = crate::settings::SyncMode::On;

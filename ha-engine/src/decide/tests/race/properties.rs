@@ -24,7 +24,7 @@ fn random_report(rng: &mut fastrand::Rng, name: &str) -> PeerReport {
     PeerReport::new(name.into(), answer, Some(Standing { fork, barred, ..Standing::default() }))
 }
 
-/// Calls `check` for each node of many elections, and returns how often it applied.
+/// Calls `check` for each node of many random elections. Returns how often `check` returned true, meaning that its property applied.
 fn for_each_node(check: impl Fn(&Election<'_>, &Node) -> bool) -> usize {
     let (mut rng, mut applied) = (fastrand::Rng::with_seed(40), 0);
     let Situation { mut view, mut cfg, .. } = Situation::replica().history(&[(1, 200)]);
@@ -47,7 +47,7 @@ fn for_each_node(check: impl Fn(&Election<'_>, &Node) -> bool) -> usize {
 
 /// Must hold: LIV6
 #[test]
-fn no_node_defers_to_a_barred_node_or_in_a_circle() {
+fn deferrals_never_reach_barred_node_or_form_cycle() {
     let deferrals = for_each_node(|election, node| {
         let (mut verdict, mut steps) = (election.elect(node), 0);
         while let Verdict::Defer(_, to) = &verdict {
@@ -72,7 +72,7 @@ fn deferrals_follow_one_total_order() {
 }
 
 #[test]
-fn a_returning_leader_waits_only_for_more_wal() {
+fn returning_leader_waits_only_for_member_with_more_wal() {
     let Situation { mut view, cfg, .. } = Situation::replica();
     view.status.last_lsn = Lsn(500);
     for (position, expected) in [(300, Verdict::Take), (400, Verdict::Wait(Reason::MoreWal, Some("b".into())))] {
@@ -85,7 +85,7 @@ fn a_returning_leader_waits_only_for_more_wal() {
 }
 
 #[test]
-fn a_missing_timeline_never_outranks_more_wal() {
+fn node_with_unknown_timeline_never_outranks_more_wal() {
     let without_timeline = for_each_node(|election, node| {
         let lacks_timeline = node.timeline.is_none() && !node.is_forked();
         for other in &election.nodes {
@@ -100,9 +100,9 @@ fn a_missing_timeline_never_outranks_more_wal() {
     assert!(without_timeline > 1000);
 }
 
-/// `a` is on the current timeline, `b` has a long tail on the previous one, and `c` lies between them without a timeline.
+/// `a` is on the current timeline. `b` has continued far on the previous one. `c` is between their positions, on an unknown timeline.
 #[test]
-fn three_standbys_elect_one_although_a_timeline_is_missing() {
+fn three_standbys_elect_one_despite_unknown_timeline() {
     let Situation { view, cfg, .. } = Situation::replica().history(&[(1, 200)]);
     let PeerAnswer::Status(mut status) = standby_answer(400) else { unreachable!() };
     status.timeline = None;
@@ -114,13 +114,14 @@ fn three_standbys_elect_one_although_a_timeline_is_missing() {
     assert_eq!(takes, [false, false, true]);
 }
 
+/// This holds however long the lock has been free.
 /// Must hold: SAF6
 #[test]
-fn however_long_it_waits_a_fork_does_not_beat_a_standby_with_as_much_shared_history() {
+fn fork_never_beats_standby_with_as_much_shared_history() {
     let forks = for_each_node(|election, node| {
         let is_standby = |other: &Node| other.name != "a" && election.electorate.as_ref().is_none_or(|it| it.includes(&other.name));
         let has_as_much = |other: &Node| match node.history {
-            // That fork has left a timeline which the store does not show.
+            // This fork branched off a timeline that the store does not show.
             History::Forked(Fork { origin: Some((timeline, at)), .. }) => {
                 other.history == History::Unknown && other.timeline == Some(timeline) && other.position >= at
             }

@@ -1,4 +1,4 @@
-//! A switchover from `c` gives its candidate an advantage only if it is due, and `c` has stepped down.
+//! A scheduled switchover from `c` favors its candidate only if it is due and `c` has stepped down.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::decide::state::action::Ask;
 use crate::decide::tests::{Situation, global, says, standby_answer};
 use crate::types::severity::Severity;
 
-/// `a` is at 1000, which is also the last published position.
+/// Returns the replica `a` at 1000, with a switchover from `c` to `candidate` that is due in `in_seconds`.
 fn switchover(candidate: &str, in_seconds: i64, is_leader_a_member: bool) -> Situation {
     let mut situation = Situation::replica().requested(Some("c"), Some(candidate));
     let at = ScheduledTime::new(situation.wall + SignedDuration::from_secs(in_seconds), Offset::UTC);
@@ -26,28 +26,28 @@ fn takes_the_lock(mut situation: Situation) -> bool {
 }
 
 #[test]
-fn candidate_skips_the_comparison_only_in_a_handover() {
+fn candidate_skips_wal_comparison_only_in_handover() {
     for (what, in_seconds, is_leader_a_member, skips) in [
         ("a handover", 0, true, true),
         ("the leader's clock is ahead", 2, true, true),
-        ("the leader was stopped earlier", 3600, true, false),
-        ("it has failed earlier", 3600, false, false),
-        ("it has failed, and the time has come since", -5, false, false),
+        ("the leader was stopped before the scheduled time", 3600, true, false),
+        ("the leader failed before the scheduled time", 3600, false, false),
+        ("the leader failed, and the scheduled time has since passed", -5, false, false),
     ] {
         assert_eq!(takes_the_lock(switchover("a", in_seconds, is_leader_a_member).peer("b", standby_answer(2000))), skips, "{what}");
     }
 }
 
-/// On Kubernetes, a pod stays a member.
+/// On Kubernetes a pod remains a member, so the leader's key can still show a running primary.
 #[test]
-fn member_key_of_a_running_primary_shows_no_handover() {
+fn leader_still_listed_as_primary_has_not_handed_over() {
     let mut situation = switchover("a", 0, true).peer("b", standby_answer(2000));
     situation.view.members[2].record.role = Some("primary".to_owned());
     assert!(!takes_the_lock(situation));
 }
 
 #[test]
-fn no_node_defers_to_a_later_candidate() {
+fn no_node_defers_to_candidate_before_scheduled_time() {
     for (in_seconds, defers) in [(0, true), (3600, false)] {
         assert_eq!(takes_the_lock(switchover("b", in_seconds, true).peer("b", standby_answer(1000))), !defers);
     }
@@ -55,7 +55,7 @@ fn no_node_defers_to_a_later_candidate() {
 
 /// The agent has just restarted, and `c` may lead without the store.
 #[test]
-fn candidate_respects_a_promise_that_it_may_have_forgotten() {
+fn restarted_candidate_respects_possible_failsafe_promise() {
     for (in_seconds, is_leader_a_member, takes) in [(0, true, true), (3600, false, false), (-5, false, false)] {
         let mut situation = switchover("a", in_seconds, is_leader_a_member).peer("b", standby_answer(1000));
         situation.cfg = global(json!({"failsafe_mode": true}));
@@ -68,7 +68,7 @@ fn candidate_respects_a_promise_that_it_may_have_forgotten() {
 
 /// `b` may run Patroni, and would then defer to the candidate.
 #[test]
-fn candidate_that_loses_a_failover_withdraws_its_request() {
+fn candidate_that_loses_failover_withdraws_request() {
     for (in_seconds, position_of_b, free_for, withdraws) in
         [(3600, 2000, 5, true), (-5, 2000, 5, true), (3600, 2000, 4, false), (3600, 900, 5, false)]
     {

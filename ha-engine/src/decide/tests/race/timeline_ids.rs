@@ -1,12 +1,13 @@
-//! The timeline ID that the winner chooses.
+//! The timeline ID that the winner of an election chooses.
 
 use dcs_core::model::{History, HistoryLine};
 
 use super::*;
 
+/// The winner skips a timeline ID only if a member has published it.
 /// Must hold: X28
 #[test]
-fn a_promotion_after_maintenance_mode_skips_only_a_timeline_that_a_member_has_shown() {
+fn promotion_skips_only_timelines_seen_while_paused() {
     for shown in [1, 2].map(Timeline) {
         let mut paused = Situation::replica().led_by("c").paused();
         paused.view.members[1].record.timeline = Some(shown);
@@ -17,7 +18,7 @@ fn a_promotion_after_maintenance_mode_skips_only_a_timeline_that_a_member_has_sh
 }
 
 #[test]
-fn a_renamed_leader_costs_no_timeline_id() {
+fn renamed_leader_causes_no_skipped_timeline_id() {
     for (last_primary, taken) in [("b", 2), ("x", 3)] {
         let mut situation = Situation::replica().history(&[(1, 900)]);
         situation.own_timeline = Some(Timeline(2));
@@ -29,7 +30,7 @@ fn a_renamed_leader_costs_no_timeline_id() {
 
 /// Must hold: X28
 #[test]
-fn a_timeline_that_another_node_has_reserved_is_skipped() {
+fn promotion_skips_timeline_reserved_by_another_node() {
     let mut situation = Situation::replica();
     let raw = json!([[0, 0, "timeline 6 is reserved by b"]]);
     situation.view.history = Some(History { revision: 1_i64.into(), raw, lines: Vec::new() });
@@ -40,7 +41,7 @@ fn a_timeline_that_another_node_has_reserved_is_skipped() {
 
 /// Must hold: X28
 #[test]
-fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
+fn promotion_skips_published_timeline_of_unreachable_member() {
     let mut situation = Situation::replica().peer("b", PeerAnswer::Unreachable).peer("c", standby_answer(900));
     situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
     assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
@@ -48,7 +49,7 @@ fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
 
 /// Must hold: X28
 #[test]
-fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
+fn promotion_skips_timeline_known_only_from_history_or_memory() {
     let mut situation = Situation::replica();
     let reason = "no recovery target specified; continues on timeline 3".to_owned();
     let lines = vec![HistoryLine { timeline: 1, lsn: Lsn(1000), reason, timestamp: None, new_leader: None }];
@@ -59,9 +60,10 @@ fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
     assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
 }
 
+/// An unreachable member may have been promoted during the outage.
 /// Must hold: X28
 #[test]
-fn a_promotion_after_a_long_store_outage_skips_the_timeline_of_a_silent_member() {
+fn promotion_after_long_outage_skips_possibly_used_timeline() {
     for (has_missed_a_term, answer, taken) in
         [(true, PeerAnswer::Unreachable, 2), (true, standby_answer(900), 1), (false, PeerAnswer::Unreachable, 1)]
     {
@@ -74,7 +76,7 @@ fn a_promotion_after_a_long_store_outage_skips_the_timeline_of_a_silent_member()
 /// `b` has gone from timeline 1 to timeline 3, so `/history` has no line for timeline 2.
 /// Must hold: X28
 #[test]
-fn a_primary_on_a_skipped_timeline_has_missed_a_failover() {
+fn primary_on_skipped_timeline_does_not_take_lock() {
     for (own, takes_lock) in [(2, false), (3, true)] {
         let mut situation = Situation::primary().history(&[(1, 900)]);
         situation.view.history.as_mut().expect("a history").lines[0].reason = "; continues on timeline 3".to_owned();

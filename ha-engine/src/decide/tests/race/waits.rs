@@ -1,4 +1,4 @@
-//! What ends the wait of a standby, and what it streams from meanwhile.
+//! When a standby stops waiting in an election, and which upstream it streams from meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::types::observation::{PeerAnswer, PeerStatus};
 use crate::types::preflight::WITHHELD_SETTINGS;
 use crate::types::server::RecoveryDiff;
 
-/// `c` has led, and `b` is at `position`.
-fn after_c(document: Value, position: u64) -> Situation {
+/// Returns a replica whose last leader was `c`. `b` is at `position`.
+fn after_leader_c(document: Value, position: u64) -> Situation {
     let mut situation = Situation::replica().peer("b", standby_answer(position));
     situation.state.cluster.last_locked_view = Some(Arc::new(Situation::replica().led_by("c").view));
     situation.state.cluster.store_reached_at = Some(Moment::ZERO);
@@ -27,7 +27,7 @@ fn after_c(document: Value, position: u64) -> Situation {
     situation
 }
 
-/// `takes`, `stays`, `disconnects`, or the name of the new upstream.
+/// Returns `takes` if the node requests the lock. Otherwise returns `stays`, `disconnects`, or the name of the new upstream.
 fn outcome(mut situation: Situation) -> String {
     let decision = situation.decide();
     if situation.asked.contains(&Ask::AcquireLock) {
@@ -39,22 +39,23 @@ fn outcome(mut situation: Situation) -> String {
 }
 
 #[test]
-fn only_an_asynchronous_standby_stays_with_a_primary_that_has_lost_the_lock() {
-    let PeerAnswer::Status(status) = standby_answer(0) else { panic!("it has a status") };
+fn only_asynchronous_standby_follows_primary_that_lost_lock() {
+    let PeerAnswer::Status(status) = standby_answer(0) else { panic!("expected a status") };
     let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
     for (document, name, expected) in
         [(json!({}), "c", "stays"), (json!({}), "b", "disconnects"), (json!({"synchronous_mode": true}), "c", "disconnects")]
     {
-        assert_eq!(outcome(after_c(document, 1000).peer(name, primary.clone())), expected);
+        assert_eq!(outcome(after_leader_c(document, 1000).peer(name, primary.clone())), expected);
     }
 }
 
+/// An asynchronous standby streams the missing WAL from that member. A synchronous one already has every acknowledged commit.
 #[test]
-fn a_member_without_the_store_counts_only_for_its_commits() {
+fn member_without_store_delays_election_only_for_its_commits() {
     for (document, store_lost, expected) in
         [(json!({}), false, "disconnects"), (json!({}), true, "b"), (json!({"synchronous_mode": true}), true, "takes")]
     {
-        let mut situation = after_c(document, 2000).after_fetch();
+        let mut situation = after_leader_c(document, 2000).after_fetch();
         situation.state.lock.free_since = Some(Moment::ZERO);
         situation.standings.insert("b", Standing { store_lost, ..Standing::default() });
         assert_eq!(outcome(situation), expected);
@@ -62,7 +63,7 @@ fn a_member_without_the_store_counts_only_for_its_commits() {
 }
 
 #[test]
-fn a_node_with_withheld_settings_gives_way_for_a_while() {
+fn node_with_withheld_settings_defers_for_limited_time() {
     for (incomplete, position, free_for, expected) in [
         ("a", 1000, 0, "disconnects"),
         ("a", 900, 0, "disconnects"),
@@ -71,7 +72,7 @@ fn a_node_with_withheld_settings_gives_way_for_a_while() {
         ("b", 1000, 0, "takes"),
         ("b", 1100, 0, "b"),
     ] {
-        let mut situation = after_c(json!({}), position);
+        let mut situation = after_leader_c(json!({}), position);
         situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(free_for)));
         for member in situation.view.members.iter_mut().filter(|member| incomplete.contains(member.name.as_str())) {
             member.record.other.insert(WITHHELD_SETTINGS.to_owned(), json!(["shared_preload_libraries"]));
@@ -81,12 +82,12 @@ fn a_node_with_withheld_settings_gives_way_for_a_while() {
 }
 
 #[test]
-fn the_default_lag_limit_applies_where_sync_proves_nothing() {
+fn default_lag_limit_applies_unless_sync_key_proves_commits() {
     for (limit, commits_locally, sync_leader, takes) in
         [(None, false, "c", true), (None, false, "a", false), (None, true, "c", false), (Some(1_048_576), false, "c", false)]
     {
-        // `b` is further, but runs Patroni and bars itself.
-        let mut situation = after_c(json!({"synchronous_mode": true, "maximum_lag_on_failover": limit}), 2000).after_fetch();
+        // `b` has more WAL, but it runs Patroni, which applies the lag limit and does not take the lock.
+        let mut situation = after_leader_c(json!({"synchronous_mode": true, "maximum_lag_on_failover": limit}), 2000).after_fetch();
         situation.state.server.commits_locally = commits_locally;
         (situation.view.status.last_lsn, situation.view.sync.record.leader) = (Lsn(9 << 20), Some(sync_leader.into()));
         assert_eq!(outcome(situation) == "takes", takes, "{limit:?} {commits_locally} {sync_leader}");
@@ -94,9 +95,9 @@ fn the_default_lag_limit_applies_where_sync_proves_nothing() {
 }
 
 #[test]
-fn primary_race_backoff_ends_when_the_leader_has_stopped() {
+fn primary_race_backoff_ends_when_leader_has_stopped() {
     for (state, role, expected) in [("running", "primary", "stays"), ("stopped", "primary", "stays"), ("stopped", "demoted", "takes")] {
-        let mut situation = after_c(json!({"primary_race_backoff": 20}), 1000);
+        let mut situation = after_leader_c(json!({"primary_race_backoff": 20}), 1000);
         situation.state.replication.last_advance = Some((Lsn(1000), situation.now));
         let record = &mut situation.view.members[2].record;
         (record.state, record.role) = (Some(state.to_owned()), Some(role.to_owned()));
@@ -106,23 +107,23 @@ fn primary_race_backoff_ends_when_the_leader_has_stopped() {
 
 /// A host without power drops packets, so a poll of it lasts as long as its timeout.
 #[test]
-fn election_waits_only_briefly_for_an_expired_synchronous_leader_at_a_low_ttl() {
+fn low_ttl_election_polls_expired_synchronous_leader_briefly() {
     let low = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "quorate": {"low_ttl": true}});
     let mut low_and_synchronous = low.clone();
     low_and_synchronous["synchronous_mode"] = true.into();
-    for (document, has_key, is_other_silent, polls_fully) in [
+    for (document, has_key, is_b_unreachable, polls_fully) in [
         (&low_and_synchronous, false, false, false),
         (&low_and_synchronous, true, false, true),
         (&low_and_synchronous, false, true, true),
         (&low, false, false, true),
         (&json!({"synchronous_mode": true}), false, false, true),
     ] {
-        let mut situation = after_c(document.clone(), 0);
+        let mut situation = after_leader_c(document.clone(), 0);
         situation.view.members.retain(|member| has_key || member.name.as_str() != "c");
-        situation.peers.retain(|name, _| *name == "b" && !is_other_silent);
+        situation.peers.retain(|name, _| *name == "b" && !is_b_unreachable);
         situation.decide();
         let has_polled_fully = situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_)));
-        assert_eq!(has_polled_fully, polls_fully, "{document}, {has_key}, {is_other_silent}");
+        assert_eq!(has_polled_fully, polls_fully, "{document}, {has_key}, {is_b_unreachable}");
         assert!(situation.asked.contains(&Ask::AcquireLock));
     }
 }
@@ -130,7 +131,7 @@ fn election_waits_only_briefly_for_an_expired_synchronous_leader_at_a_low_ttl() 
 /// `b` has stopped for a switchover, and has WAL that never reached this node.
 /// Must hold: SAF6
 #[test]
-fn asynchronous_standby_waits_for_a_former_leader_that_lacks_the_store() {
+fn asynchronous_standby_waits_for_former_leader_without_store() {
     for store_lost in [false, true] {
         let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(2000));
         situation.standings.insert("b", Standing { store_lost, ..Default::default() });

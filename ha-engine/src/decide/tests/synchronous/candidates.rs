@@ -1,4 +1,4 @@
-//! A switchover to `c`, while only `b` is synchronous. Also a primary that has no standby.
+//! A switchover to `c` while only `b` is synchronous, and the warning of a primary that has no standby.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ fn requested() -> Situation {
 }
 
 #[test]
-fn unlisted_candidate_is_accepted_unless_it_must_not_be_synchronous() {
+fn unlisted_candidate_is_accepted_if_it_can_be_synchronous() {
     assert_eq!(requested().line(), "switchover: demoting myself");
     let mut lagging = requested();
     lagging.view.status.last_lsn = Lsn(1 << 30);
-    assert_eq!(lagging.line(), "switchover: demoting myself", "the leader waits for it");
+    assert_eq!(lagging.line(), "switchover: demoting myself", "the leader waits for a lagging candidate");
 
     let (mut tagged, mut local) = (requested(), requested());
     tagged.view.members[2].record.tags.0.insert("nosync".to_owned(), true.into());
@@ -31,14 +31,15 @@ fn unlisted_candidate_is_accepted_unless_it_must_not_be_synchronous() {
     }
 }
 
+/// The candidate is added beside the current synchronous standby. After a refusal it stays only if that standby is gone.
 #[test]
-fn candidate_joins_the_present_standby_and_leaves_after_a_refusal() {
+fn candidate_is_synchronous_only_until_switchover_is_refused() {
     let mut preparing = requested().busy(TaskKind::Demote);
     preparing.input.switchover_candidate = Some("c".into());
     let state = decided(&mut preparing).state;
     assert_eq!(changes(&preparing), ["'2 (b,c)'", "a/0/bc"]);
 
-    // Its position alone would make it the better choice.
+    // By position alone, `c` would be the better synchronous standby.
     let mut refused = key(leader(json!(true), "2 (b,c)", &[("b", Sync, 1000), ("c", Sync, 1001)]), "a", 0, &["b", "c"]);
     refused.state = state.clone();
     decided(&mut refused);

@@ -1,4 +1,4 @@
-//! Who may take over by what `/sync` says, and what must be in place before a promotion.
+//! Which nodes `/sync` allows to take over, and what must be in place before a promotion.
 
 use dcs_core::model::{Lsn, MemberName, Revision, Role, SyncState, Timeline};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::decide::tests::{Situation, global, says, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer, Postmaster, PrimaryMonitor};
 use crate::types::severity::Severity;
 
-/// The names during a promotion in quorum mode. The voters follow once the primary has confirmed its lock.
+/// `synchronous_standby_names` during a promotion in quorum mode. The voters are added once the primary has confirmed its lock.
 const NO_VOTER: &str = "'ANY 1 (__patroni_strict_sync_replica_placeholder__)'";
 
 const RESERVING: &str = "postponing promotion until the store shows the timeline number that it reserves";
@@ -17,7 +17,7 @@ const NOT_HEALTHIEST: &str = "following a different leader because i am not the 
 
 /// Must hold: X21
 #[test]
-fn x21_a_verdict_is_worth_what_the_key_was() {
+fn election_result_is_void_if_sync_key_has_changed() {
     let elected = || key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     let changed = |mut situation: Situation| {
         let mut view = situation.view.clone();
@@ -33,17 +33,17 @@ fn x21_a_verdict_is_worth_what_the_key_was() {
     assert_eq!((decision.wake_at, changes(&outdated)), (Some(outdated.now), Vec::<String>::new()));
 
     let mut appointed = changed(elected()).requested(None, Some("a"));
-    assert_eq!(appointed.line(), PROMOTED, "an operator has said so");
-    assert_eq!(changed(elected().requested(Some("b"), Some("a"))).line(), POSTPONED, "a switchover accepts no loss");
+    assert_eq!(appointed.line(), PROMOTED, "a manual failover overrides /sync");
+    assert_eq!(changed(elected().requested(Some("b"), Some("a"))).line(), POSTPONED, "a switchover must not lose commits");
     let mut off = changed(elected());
     off.cfg = global(json!({}));
-    assert_eq!(off.line(), PROMOTED, "the key means nothing then");
+    assert_eq!(off.line(), PROMOTED, "/sync is ignored while synchronous mode is off");
 }
 
 /// The agent hung between the election and the acquisition, and `c` led meanwhile.
 /// Must hold: X21
 #[test]
-fn x21_a_request_is_not_for_the_time_after_another_promotion() {
+fn request_is_void_after_another_node_was_promoted() {
     for leader in [None, Some("b")] {
         let mut late = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).requested(leader, Some("a"));
         let mut view = late.view.clone();
@@ -56,22 +56,22 @@ fn x21_a_request_is_not_for_the_time_after_another_promotion() {
     }
 }
 
-/// The agent that took the lock is gone.
+/// A previous agent took the lock, and exited before it wrote `/sync`.
 /// Must hold: X21
 #[test]
-fn x21_a_lock_that_was_found_is_worth_nothing_under_the_key_of_another() {
+fn inherited_lock_is_released_if_sync_key_names_other_leader() {
     let holder = |leader: &str| key(in_mode(Situation::replica(), json!(true), false), leader, 0, &["a"]).led_by("a");
     let decision = holder("b").decide();
     assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
     assert!(decision.commands.contains(&Command::ReleaseLock(None)));
     assert_eq!(holder("A").decide_after_reservation().message, "promoted self to leader because I had the session lock");
     let mut primary = key(in_mode(Situation::primary(), json!(true), false), "b", 0, &["a"]).led_by("a");
-    assert!(!primary.decide().commands.contains(&Command::ReleaseLock(None)), "it takes the key over");
+    assert!(!primary.decide().commands.contains(&Command::ReleaseLock(None)), "a primary keeps the lock and takes over /sync");
 }
 
 /// Must hold: X21
 #[test]
-fn x21_a_refused_or_unknown_write_before_the_promotion_gives_the_lock_back() {
+fn failed_sync_key_write_before_promotion_releases_lock() {
     for unknown in [false, true] {
         for held in [false, true] {
             let mut situation = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
@@ -88,8 +88,8 @@ fn x21_a_refused_or_unknown_write_before_the_promotion_gives_the_lock_back() {
     appointed.written = false;
     let decision = appointed.decide();
     assert_eq!(decision.message, POSTPONED);
-    assert!(!decision.commands.contains(&Command::ReleaseLock(None)), "an operator has said so");
-    // It is tried again by the next cycle, which has no request any more.
+    assert!(!decision.commands.contains(&Command::ReleaseLock(None)), "the candidate of a manual failover keeps the lock");
+    // The next cycle retries the write, although the request has been cleared.
     let mut next = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]).led_by("a");
     (next.state, next.written) = (decision.state, false);
     assert!(!next.decide().commands.contains(&Command::ReleaseLock(None)));
@@ -97,7 +97,7 @@ fn x21_a_refused_or_unknown_write_before_the_promotion_gives_the_lock_back() {
 
 /// Must hold: X24
 #[test]
-fn x24_nobody_takes_the_lock_before_what_it_has_received_is_on_disk() {
+fn standby_takes_lock_only_after_flushing_received_wal() {
     let received = |mode| {
         let mut situation = key(in_mode(Situation::replica(), mode, false), "b", 0, &["a"]);
         if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
@@ -110,7 +110,7 @@ fn x24_nobody_takes_the_lock_before_what_it_has_received_is_on_disk() {
         let decision = situation.decide();
         assert!(decision.task.is_none() && situation.asked.is_empty());
         let soon = situation.now + std::time::Duration::from_secs(1);
-        assert!(decision.wake_at.is_some_and(|at| at < soon), "it takes a moment");
+        assert!(decision.wake_at.is_some_and(|at| at < soon), "the flush is checked again within a second");
         if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
             standby.flushed = Lsn(1100);
         }
@@ -118,9 +118,9 @@ fn x24_nobody_takes_the_lock_before_what_it_has_received_is_on_disk() {
     }
     let mut off = received(json!(true));
     off.cfg = global(json!({}));
-    assert_eq!(off.line(), PROMOTED, "nobody was promised anything");
+    assert_eq!(off.line(), PROMOTED, "an asynchronous election does not wait for the flush");
     // The node must not poll five times a second while the primary is busy.
-    assert_eq!(received(json!(true)).paused().line(), "no action. I am (a)", "nobody is promoted by itself");
+    assert_eq!(received(json!(true)).paused().line(), "no action. I am (a)", "maintenance mode has no automatic promotion");
     let mut named = received(json!(true)).paused().requested(None, Some("a"));
     assert_eq!(named.line(), "not taking part in the leader race yet: received WAL is not flushed to disk");
 }
@@ -128,20 +128,20 @@ fn x24_nobody_takes_the_lock_before_what_it_has_received_is_on_disk() {
 /// `/history` alone is not enough, because it is written last.
 /// Must hold: X21
 #[test]
-fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
+fn primary_does_not_take_lock_if_sync_key_names_later_leader() {
     let primary = |leader: &str| key(in_mode(Situation::primary(), json!(true), false), leader, 0, &["a"]);
     let decision = primary("b").decide();
     assert_eq!(decision.message, "demoting self because i am not the healthiest node");
     assert!(decision.commands.contains(&Command::Demote(DemoteKind::ImmediateNoLock)));
     assert!(says(&decision, Severity::Warning, "the /sync key names b as a later leader"));
     assert_eq!(primary("A").line(), "acquired session lock as a leader");
-    assert_eq!(in_mode(Situation::primary(), json!("quorum"), false).line(), "acquired session lock as a leader", "never in use");
+    assert_eq!(in_mode(Situation::primary(), json!("quorum"), false).line(), "acquired session lock as a leader", "/sync is empty");
     let mut promoted = primary("b").paused();
     promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
-    assert_eq!(promoted.line(), "acquired session lock as a leader", "an operator is at work");
+    assert_eq!(promoted.line(), "acquired session lock as a leader", "an operator has promoted this node");
     assert_eq!(primary("b").paused().line(), "continue to run as primary without lock", "b may have begun timeline 2");
 
-    // It was so when the race began.
+    // `/sync` named this node when the election began, and has changed since.
     let mut late = primary("a");
     let mut view = late.view.clone();
     view.sync.revision = Some(Revision::from(4_i64));
@@ -153,7 +153,7 @@ fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
 
 /// Must hold: X5
 #[test]
-fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
+fn promotion_waits_until_sync_key_and_standby_names_are_set() {
     let mut on = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     let decision = on.decide();
     assert_eq!(decision.message, PROMOTED);
@@ -172,7 +172,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
 
     let mut again = key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]).peer("c", standby_answer(1000));
     assert_eq!(again.line(), RESERVING);
-    assert_eq!(changes(&again), ["a/1/bc", NO_VOTER], "the key is written although it says so already");
+    assert_eq!(changes(&again), ["a/1/bc", NO_VOTER], "/sync is written although it already has this value");
 
     let mut unsettable = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).peer("c", standby_answer(1000));
     unsettable.names_settable = false;
@@ -182,7 +182,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
 
 /// Must hold: case 70
 #[test]
-fn only_who_is_listed_races() {
+fn only_nodes_listed_in_sync_key_take_lock() {
     let mut listed = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     assert_eq!(listed.line(), PROMOTED);
     let mut outsider = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]);
@@ -190,39 +190,39 @@ fn only_who_is_listed_races() {
     assert_eq!(decision.message, NOT_HEALTHIEST);
     assert!(says(&decision, Severity::Info, "not listed in the /sync key"));
     let mut not_in_use = in_mode(Situation::replica(), json!(true), false);
-    assert_eq!(not_in_use.line(), PROMOTED, "the key has never been written: as without synchronous mode");
+    assert_eq!(not_in_use.line(), PROMOTED, "an empty /sync does not restrict the election");
 }
 
 /// `a` lost its data and was re-cloned. `b` failed before it could remove `a` from `/sync`.
 /// Must hold: X27
 #[test]
-fn x27_a_node_does_not_lead_by_a_listing_that_is_about_data_which_it_has_lost() {
-    let copy = |mode: Value, leader: &str, quorum| {
+fn recloned_node_cannot_win_with_its_old_listing() {
+    let recloned = |mode: Value, leader: &str, quorum| {
         let mut situation = key(in_mode(Situation::replica(), mode, false), leader, quorum, &["a", "c"]);
         situation.obs.server.copied = true;
         situation
     };
     for leader in ["b", "a"] {
-        let decision = copy(json!(true), leader, 0).decide();
+        let decision = recloned(json!(true), leader, 0).decide();
         assert_eq!(decision.message, NOT_HEALTHIEST);
         assert!(says(&decision, Severity::Info, "this node was re-cloned after the /sync key listed it"));
-        assert_eq!(copy(json!(true), leader, 0).requested(Some("b"), Some("a")).line(), NOT_HEALTHIEST);
-        let mut appointed = copy(json!(true), leader, 0).requested(None, Some("a"));
-        assert_eq!(appointed.decide_after_reservation().message, PROMOTED, "an operator accepts a loss");
+        assert_eq!(recloned(json!(true), leader, 0).requested(Some("b"), Some("a")).line(), NOT_HEALTHIEST);
+        let mut appointed = recloned(json!(true), leader, 0).requested(None, Some("a"));
+        assert_eq!(appointed.decide_after_reservation().message, PROMOTED, "a manual failover may lose commits");
         let claimed = appointed.asked.iter().position(|ask| *ask == Ask::ClaimData);
         let written = appointed.asked.iter().position(|ask| matches!(ask, Ask::WriteSync(..)));
-        assert!(claimed.is_some() && claimed < written, "from then on the key is about these data: {:?}", appointed.asked);
+        assert!(claimed.is_some() && claimed < written, "the data is claimed before /sync is written: {:?}", appointed.asked);
     }
-    assert_eq!(copy(json!("quorum"), "b", 1).peer("c", standby_answer(900)).line(), NOT_HEALTHIEST, "it is no voter");
-    assert_eq!(copy(json!("quorum"), "b", 0).peer("c", standby_answer(900)).line(), PROMOTED, "who has everything votes for it");
-    assert_eq!(copy(json!("quorum"), "a", 0).line(), NOT_HEALTHIEST, "nor the leader that the key names");
-    assert_eq!(copy(json!(true), "b", 0).led_by("a").line(), POSTPONED, "with the lock in its hands neither");
+    assert_eq!(recloned(json!("quorum"), "b", 1).peer("c", standby_answer(900)).line(), NOT_HEALTHIEST, "a clone is not a voter");
+    assert_eq!(recloned(json!("quorum"), "b", 0).peer("c", standby_answer(900)).line(), PROMOTED, "c has every commit and votes for a");
+    assert_eq!(recloned(json!("quorum"), "a", 0).line(), NOT_HEALTHIEST, "a clone does not count as the leader in /sync");
+    assert_eq!(recloned(json!(true), "b", 0).led_by("a").line(), POSTPONED, "a clone is not promoted even if it holds the lock");
 }
 
-/// `/sync` goes on listing it: `b` has noticed nothing.
+/// `/sync` still lists the node, because `b` has not noticed the clone. The node must reach a position that `b` reported after the clone.
 /// Must hold: X27
 #[test]
-fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_made() {
+fn listing_of_recloned_node_applies_once_it_catches_up() {
     let listed = || {
         let mut situation = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
         situation.obs.server.copied = true;
@@ -230,12 +230,12 @@ fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_
     };
     let mut follower = listed().led_by("b");
     follower.leader_position = Some((Timeline(1), Lsn(1001)));
-    let told = follower.decide();
-    assert!(!told.state.replication.sync_applies && !follower.asked.contains(&Ask::ClaimData));
+    let with_goal = follower.decide();
+    assert!(!with_goal.state.replication.sync_applies && !follower.asked.contains(&Ask::ClaimData));
 
     let race = |timeline, position: u64, started_at| {
         let mut situation = listed();
-        situation.state = told.state.clone();
+        situation.state = with_goal.state.clone();
         situation.obs.server.postmaster = Postmaster::Running { pid: 42, started_at };
         if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
             (standby.flushed, standby.received, standby.replayed) = (Lsn(position), Lsn(position), Lsn(1000));
@@ -245,27 +245,27 @@ fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_
     };
     assert_eq!(race(1, 1001, 1), PROMOTED);
     assert_eq!(race(1, 1000, 1), NOT_HEALTHIEST);
-    assert_eq!(race(2, 1001, 1), NOT_HEALTHIEST, "not that log");
-    assert_eq!(race(1, 1001, 2), NOT_HEALTHIEST, "another server, and perhaps another copy");
+    assert_eq!(race(2, 1001, 1), NOT_HEALTHIEST, "the position is on another timeline");
+    assert_eq!(race(1, 1001, 2), NOT_HEALTHIEST, "the server has restarted, perhaps on another clone");
 
     let mut unlisted = listed().led_by("b");
     unlisted.view.sync = SyncState::default();
-    assert!(unlisted.decide().state.replication.sync_applies, "whoever is listed from now on is proven with these data");
+    assert!(unlisted.decide().state.replication.sync_applies, "any later listing is proven with the current data");
 }
 
 #[test]
-fn who_is_not_listed_does_not_matter_unless_it_is_a_primary() {
+fn unlisted_member_blocks_election_only_as_primary() {
     let listed = || key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     assert_eq!(listed().peer("c", standby_answer(9999)).after_fetch().line(), PROMOTED);
     let mut alive = listed().peer("c", standby_answer(1));
     if let Some(PeerAnswer::Status(status)) = alive.peers.get_mut("c") {
         status.in_recovery = false;
     }
-    assert_eq!(alive.line(), NOT_HEALTHIEST, "rule X3");
+    assert_eq!(alive.line(), NOT_HEALTHIEST, "a running primary blocks the election (X3)");
 }
 
 #[test]
-fn only_the_former_leader_may_be_ahead() {
+fn only_former_leader_may_be_ahead_of_winner() {
     let mut leader_ahead =
         key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).peer("b", standby_answer(2000)).after_fetch();
     let decision = leader_ahead.decide();
@@ -275,8 +275,9 @@ fn only_the_former_leader_may_be_ahead() {
     assert_eq!(standby_ahead.line(), NOT_HEALTHIEST);
 }
 
+/// Must hold: case 26
 #[test]
-fn hard_case_26_the_former_leaders_priority_counts_for_nothing_and_that_of_a_standby_does() {
+fn priority_counts_for_standby_but_not_for_former_leader() {
     let with_priority = |name: &str| {
         let mut situation = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a", "c"]).peer(name, standby_answer(1000));
         if let Some(PeerAnswer::Status(status)) = situation.peers.get_mut(name) {
@@ -289,24 +290,25 @@ fn hard_case_26_the_former_leaders_priority_counts_for_nothing_and_that_of_a_sta
 }
 
 #[test]
-fn a_quorum_needs_its_votes() {
+fn quorum_election_requires_enough_votes() {
     let voter = |quorum| key(in_mode(Situation::replica(), json!("quorum"), false), "b", quorum, &["a", "c"]);
     let mut elected = voter(1).peer("c", standby_answer(900));
     let decision = elected.decide();
     assert_eq!(decision.message, PROMOTED);
     assert!(says(&decision, Severity::Info, "Got quorum vote from c"));
-    assert_eq!(voter(1).line(), NOT_HEALTHIEST, "nobody answers");
-    assert_eq!(voter(1).peer("b", standby_answer(2000)).line(), NOT_HEALTHIEST, "a leader ahead of me gives no vote");
-    assert_eq!(voter(0).line(), PROMOTED, "everybody has everything");
+    assert_eq!(voter(1).line(), NOT_HEALTHIEST, "no voter responds");
+    assert_eq!(voter(1).peer("b", standby_answer(2000)).line(), NOT_HEALTHIEST, "a leader that is ahead does not vote for this node");
+    assert_eq!(voter(0).line(), PROMOTED, "with quorum 0, every listed node has every commit");
     let again = || key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
-    assert_eq!(again().decide_after_reservation().message, PROMOTED, "the leader itself has everything");
+    assert_eq!(again().decide_after_reservation().message, PROMOTED, "the leader in /sync has every commit");
     let succeeded = || again().history(&[(1, 900)]);
-    assert_eq!(succeeded().line(), NOT_HEALTHIEST, "an agent of Patroni was promoted since, and died before the key said so");
-    assert_eq!(succeeded().peer("c", standby_answer(900)).line(), PROMOTED, "nobody has acknowledged more");
+    assert_eq!(succeeded().line(), NOT_HEALTHIEST, "a Patroni node was promoted since, and failed before it wrote /sync");
+    assert_eq!(succeeded().peer("c", standby_answer(900)).line(), PROMOTED, "the vote of c proves that no commit is missing");
 }
 
+/// Must hold: case 75
 #[test]
-fn hard_case_75_a_node_that_is_no_voter_needs_one_vote_more() {
+fn unlisted_node_needs_one_more_vote_in_quorum_mode() {
     let outsider = |quorum| key(in_mode(Situation::replica(), json!("quorum"), false), "b", quorum, &["c"]);
     assert_eq!(outsider(0).line(), NOT_HEALTHIEST);
     let mut elected = outsider(0).peer("c", standby_answer(1000));
@@ -314,15 +316,16 @@ fn hard_case_75_a_node_that_is_no_voter_needs_one_vote_more() {
     assert_eq!(changes(&elected), ["a/0/bc", NO_VOTER]);
 }
 
+/// The mode has changed from `quorum` to `on`.
 #[test]
-fn votes_count_until_a_leader_has_rewritten_the_key_of_quorum_mode() {
+fn votes_are_required_until_quorum_sync_key_is_rewritten() {
     let mut situation = key(in_mode(Situation::replica(), json!(true), false), "b", 1, &["a", "c"]);
     assert_eq!(situation.line(), NOT_HEALTHIEST, "c may have commits that this node does not have");
 }
 
 /// Must hold: X8
 #[test]
-fn x8_a_damaged_key_keeps_everybody_from_racing_but_whom_an_operator_names() {
+fn damaged_sync_key_allows_only_manual_failover() {
     let damaged = || {
         let mut situation = in_mode(Situation::replica(), json!(true), false);
         situation.view.sync.revision = Some(Revision::from(3_i64));
@@ -337,11 +340,11 @@ fn x8_a_damaged_key_keeps_everybody_from_racing_but_whom_an_operator_names() {
     assert_eq!(holder.decide_after_reservation().message, "promoted self to leader because I had the session lock");
     let mut off = damaged();
     off.cfg = global(json!({}));
-    assert_eq!(off.line(), PROMOTED, "the key means nothing then");
+    assert_eq!(off.line(), PROMOTED, "/sync is ignored while synchronous mode is off");
 }
 
 #[test]
-fn a_cached_asynchronous_configuration_does_not_override_the_key() {
+fn cached_asynchronous_config_does_not_override_sync_key() {
     let without_config = |situation: Situation| {
         let mut situation = key(situation, "b", 0, &["a"]);
         situation.view.config = None;
@@ -351,19 +354,20 @@ fn a_cached_asynchronous_configuration_does_not_override_the_key() {
     assert_eq!(decision.message, NOT_HEALTHIEST);
     assert!(says(&decision, Severity::Warning, "no dynamic configuration"));
     assert_eq!(without_config(Situation::replica()).requested(Some("b"), Some("a")).line(), NOT_HEALTHIEST);
-    assert_eq!(without_config(Situation::replica()).requested(None, Some("a")).line(), PROMOTED, "an operator accepts a loss");
+    assert_eq!(without_config(Situation::replica()).requested(None, Some("a")).line(), PROMOTED, "a manual failover may lose commits");
     assert_eq!(without_config(in_mode(Situation::replica(), json!(true), false)).line(), PROMOTED);
 }
 
+/// Must hold: case 79
 #[test]
-fn hard_case_79_q9_and_k4_a_switchover_is_for_listed_nodes() {
+fn only_listed_nodes_can_win_switchover() {
     let outsider = |leader: Option<&str>, candidate: Option<&str>| {
         key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]).requested(leader, candidate)
     };
-    assert_eq!(outsider(Some("b"), None).line(), NOT_HEALTHIEST, "an unlisted node stays out of a switchover");
-    assert_eq!(outsider(Some("b"), Some("a")).line(), NOT_HEALTHIEST, "so does an unlisted candidate");
-    assert_eq!(outsider(None, Some("a")).line(), PROMOTED, "an operator accepts a loss");
-    assert_eq!(outsider(None, Some("c")).line(), NOT_HEALTHIEST, "and out of a failover to another node");
+    assert_eq!(outsider(Some("b"), None).line(), NOT_HEALTHIEST, "an unlisted node cannot win a switchover");
+    assert_eq!(outsider(Some("b"), Some("a")).line(), NOT_HEALTHIEST, "an unlisted candidate cannot win a switchover");
+    assert_eq!(outsider(None, Some("a")).line(), PROMOTED, "a manual failover may lose commits");
+    assert_eq!(outsider(None, Some("c")).line(), NOT_HEALTHIEST, "an unlisted node cannot win a failover to another node");
     let mut listed = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).requested(Some("b"), None);
     listed.peers.insert("c".to_owned(), standby_answer(9999));
     assert_eq!(listed.after_fetch().line(), PROMOTED, "c is not listed");
@@ -371,7 +375,7 @@ fn hard_case_79_q9_and_k4_a_switchover_is_for_listed_nodes() {
 
 /// Only `c` acknowledged commits while `a` was partitioned.
 #[test]
-fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_the_leader_is_gone() {
+fn quorum_switchover_candidate_needs_votes_if_leader_is_gone() {
     let voter = |end: u64, candidate: &str| {
         let mut situation = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]);
         situation.view.status.last_lsn = Lsn(end);
@@ -380,15 +384,16 @@ fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_the_leader_is_gon
         situation.requested(Some("b"), Some(candidate))
     };
     assert_eq!(voter(1000, "a").line(), NOT_HEALTHIEST, "the position in the store may be out of date");
-    assert_eq!(voter(1001, "a").line(), NOT_HEALTHIEST, "nobody votes for it");
+    assert_eq!(voter(1001, "a").line(), NOT_HEALTHIEST, "no voter responds");
     assert_eq!(voter(1001, "a").peer("c", standby_answer(1001)).line(), NOT_HEALTHIEST);
-    assert_eq!(voter(1001, "a").peer("c", standby_answer(1000)).line(), PROMOTED, "nobody has acknowledged more");
-    assert_eq!(voter(1000, "c").peer("c", standby_answer(1000)).line(), NOT_HEALTHIEST, "c is to lead");
-    assert_eq!(voter(1000, "c").peer("c", standby_answer(999)).line(), PROMOTED, "c cannot, and votes");
+    assert_eq!(voter(1001, "a").peer("c", standby_answer(1000)).line(), PROMOTED, "the vote of c proves that no commit is missing");
+    assert_eq!(voter(1000, "c").peer("c", standby_answer(1000)).line(), NOT_HEALTHIEST, "c is the requested candidate");
+    assert_eq!(voter(1000, "c").peer("c", standby_answer(999)).line(), PROMOTED, "c is behind, and votes for this node");
 }
 
+/// Must hold: case 76
 #[test]
-fn hard_case_76_m7_a_leader_steps_down_only_if_a_listed_node_can_follow() {
+fn leader_steps_down_only_if_listed_node_can_take_over() {
     let leading = |standbys: &[&str], quorum, mode: Value| {
         let mut situation = key(leader(mode, "", &[]), "a", quorum, standbys).requested(Some("a"), None);
         situation.peers.insert("c".to_owned(), standby_answer(1000));
@@ -415,7 +420,7 @@ fn hard_case_76_m7_a_leader_steps_down_only_if_a_listed_node_can_follow() {
 /// The leader may have failed before it could hand over.
 /// Must hold: X31
 #[test]
-fn the_candidate_of_a_switchover_needs_its_votes_also_in_pause() {
+fn switchover_candidate_needs_votes_even_while_paused() {
     for paused in [false, true] {
         let promotes = |voters: &[&str], position_of_c| {
             let mut situation = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, voters).requested(Some("b"), Some("a"));
@@ -428,7 +433,7 @@ fn the_candidate_of_a_switchover_needs_its_votes_also_in_pause() {
 
 /// Must hold: X31
 #[test]
-fn a_voter_does_not_defer_to_a_switchover_candidate_that_is_behind_it() {
+fn voter_does_not_defer_to_switchover_candidate_with_less_wal() {
     let line = |position_of_c| {
         let voter = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]);
         voter.requested(Some("b"), Some("c")).peer("c", standby_answer(position_of_c)).line()
@@ -436,17 +441,18 @@ fn a_voter_does_not_defer_to_a_switchover_candidate_that_is_behind_it() {
     assert_eq!([line(1000), line(999)], [NOT_HEALTHIEST, PROMOTED]);
 }
 
-/// `b` was promoted after the request, and failed before it could clear it.
+/// `b` was promoted after the request, and failed before it could clear the request.
 /// Must hold: X21
 #[test]
-fn the_leader_of_an_old_switchover_request_does_not_take_the_lock_back_without_an_election() {
+fn leader_in_stale_switchover_request_must_win_election() {
     let former = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("a"), None);
     assert_eq!(former.peer("c", standby_answer(1001)).line(), NOT_HEALTHIEST);
 }
 
+/// `/sync` shows that the unreachable `c` was elected after the last promotion in `/history`.
 /// Must hold: X28
 #[test]
-fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_last_promotion() {
+fn promotion_skips_timeline_of_unreachable_elected_node() {
     let taken = |elected: &str| {
         let mut situation = key(in_mode(Situation::replica(), json!(true), false), elected, 0, &["a"]).history(&[(1, 900)]);
         situation.view.history.iter_mut().flat_map(|history| &mut history.lines).for_each(|line| line.new_leader = Some("b".to_owned()));
@@ -455,9 +461,10 @@ fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_la
     assert_eq!([taken("b"), taken("c")], [2, 3].map(|timeline| Some(Task::Promote { taken: Some(Timeline(timeline)) })));
 }
 
+/// `/history` does not exist. A node that knows the first primary infers that the unreachable leader in `/sync` may have begun timeline 2.
 /// Must hold: X28
 #[test]
-fn without_a_history_a_node_that_knows_the_first_primary_skips_the_timeline_of_its_silent_successor() {
+fn promotion_without_history_skips_timeline_of_first_successor() {
     let taken = |before: Situation| {
         let [mut before, mut standby] = [before, Situation::replica()].map(|it| key(in_mode(it, json!(true), true), "c", 0, &["a"]));
         (before.view.history, standby.view.history, before.written) = (None, None, false);
@@ -474,7 +481,7 @@ fn without_a_history_a_node_that_knows_the_first_primary_skips_the_timeline_of_i
 
 /// Must hold: X31
 #[test]
-fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
+fn candidate_without_votes_withdraws_switchover_after_ttl() {
     let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
     candidate.state.lock.free_since = Some(candidate.now);
     let mut withdraws_after = |wait, stalled: bool| {
@@ -497,7 +504,7 @@ fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
 
 /// Must hold: SAF9
 #[test]
-fn a_manually_promoted_node_stays_out_once_another_node_has_held_the_lock() {
+fn manually_promoted_node_is_barred_once_another_node_held_lock() {
     let listed = |situation| key(in_mode(situation, json!(true), false), "b", 0, &["a"]);
     for is_bypassed in [false, true] {
         let mut promoted = listed(Situation::primary());
@@ -521,16 +528,17 @@ fn a_manually_promoted_node_stays_out_once_another_node_has_held_the_lock() {
 
 /// Must hold: X31, SAF17
 #[test]
-fn time_in_maintenance_mode_does_not_count_against_a_switchover() {
+fn paused_time_does_not_count_towards_switchover_timeout() {
     let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
     (candidate.state.lock.free_since, candidate.state.cluster.was_paused) = (Some(dcs_core::Moment::ZERO), true);
     assert_eq!(candidate.line(), NOT_HEALTHIEST);
     assert!(!candidate.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..))));
 }
 
+/// Synchronous mode was just turned off, and `c` may not have seen that change yet.
 /// Must hold: SAF6
 #[test]
-fn after_synchronous_mode_is_turned_off_an_election_waits_one_cycle_for_a_withheld_position() {
+fn election_waits_one_cycle_for_withheld_position() {
     let line = |free_for| {
         let mut situation = key(Situation::replica(), "b", 0, &["c"]).peer("c", standby_answer(0));
         situation.state.lock.free_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
@@ -542,7 +550,7 @@ fn after_synchronous_mode_is_turned_off_an_election_waits_one_cycle_for_a_withhe
 /// The store was restored while `a` was down. `c` has followed a later leader, and has not updated its member key yet.
 /// Must hold: X30, SAF7
 #[test]
-fn an_answer_from_outside_a_restored_sync_key_stops_the_election() {
+fn unlisted_member_blocks_election_after_store_restore() {
     let wins = |timeline, has_noticed: bool, free_for| {
         let PeerAnswer::Status(mut status) = standby_answer(2000) else { unreachable!() };
         status.timeline = Some(Timeline(timeline));
@@ -557,10 +565,10 @@ fn an_answer_from_outside_a_restored_sync_key_stops_the_election() {
     assert_eq!([wins(1, false, 0), wins(2, false, 30)], [true; 2]);
 }
 
-/// The others infer a new timeline only from a leader in `/sync` that is not the last one in `/history`.
+/// Other members infer a new timeline only if the leader in `/sync` is not the last leader in `/history`.
 /// Must hold: SAF9
 #[test]
-fn winner_waits_for_the_reservation_of_a_timeline_that_the_others_cannot_infer() {
+fn winner_reserves_timeline_that_others_cannot_infer() {
     for (last_promoted, own_timeline, waits) in [("b", 2, false), ("a", 2, true), ("b", 3, true)] {
         let mut situation = key(in_mode(Situation::replica(), json!(true), true), "a", 0, &["b"]).history(&[(1, 900)]);
         situation.view.history.as_mut().expect("a history").lines[0].new_leader = Some(last_promoted.to_owned());

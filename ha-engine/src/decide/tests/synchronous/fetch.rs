@@ -17,7 +17,7 @@ fn winner(position_of_b: u64) -> Situation {
     situation
 }
 
-/// Runs a cycle each second, with the position that `position_at` gives for it. Returns the second of the promotion.
+/// Runs one cycle per second, with the WAL position that `position_at` returns for that second. Returns the second of the promotion.
 fn promoted_after(mut situation: Situation, position_at: fn(u64) -> u64) -> u64 {
     for second in 0..10 {
         let Monitor::Standby(standby) = &mut situation.obs.server.monitor else { panic!("not a standby") };
@@ -36,14 +36,14 @@ fn promoted_after(mut situation: Situation, position_at: fn(u64) -> u64) -> u64 
 }
 
 #[test]
-fn fetch_ends_at_its_goal_or_at_a_limit() {
+fn wal_fetch_ends_at_target_position_or_timeout() {
     assert_eq!(promoted_after(winner(2000), |second| 1000 + 1000 * second), 1);
     assert_eq!(promoted_after(winner(2000), |_| 1000), 2, "a frozen source");
     assert_eq!(promoted_after(winner(2000), |second| 1000 + second), 5, "a slow source");
 }
 
 #[test]
-fn winner_fetches_only_a_small_lead_on_its_own_history() {
+fn winner_fetches_only_small_wal_gap_on_same_history() {
     let mut on_another_timeline = winner(2000);
     if let Some(PeerAnswer::Status(status)) = on_another_timeline.peers.get_mut("b") {
         status.timeline = Some(Timeline(2));
@@ -52,11 +52,11 @@ fn winner_fetches_only_a_small_lead_on_its_own_history() {
     let mut asynchronous = winner(1000);
     asynchronous.cfg = global(json!({}));
     for (what, situation) in [
-        ("level", winner(1000)),
+        ("the same position", winner(1000)),
         ("unreachable", winner(2000).peer("b", PeerAnswer::Unreachable)),
         ("far ahead", winner(1 << 30)),
         ("a stray timeline", on_another_timeline),
-        ("the operator's choice", winner(2000).requested(None, Some("a"))),
+        ("a manual failover", winner(2000).requested(None, Some("a"))),
         ("nostream", winner(2000).tagged("nostream", json!(true))),
         ("asynchronous", asynchronous),
     ] {
@@ -66,7 +66,7 @@ fn winner_fetches_only_a_small_lead_on_its_own_history() {
 }
 
 #[test]
-fn quorum_standby_that_an_operator_names_fetches_the_commits_of_the_other_voter() {
+fn manual_failover_candidate_fetches_commits_of_other_voter() {
     let named = key(winner(2000), "c", 1, &["a", "b"]).requested(None, Some("a"));
     assert_eq!(promoted_after(named, |second| 1000 + 1000 * second), 1);
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{Async, Command, Situation, SyncWord, decided, key, leader};
 
-/// Decides `seconds` later, and keeps the state.
+/// Advances the time by `seconds`, decides, and keeps the state. Returns whether the decision requests the checkpoint.
 fn checkpoints_after(situation: &mut Situation, seconds: u64) -> bool {
     situation.now = situation.now + Duration::from_secs(seconds);
     situation.obs.cycle_started = situation.now;
@@ -16,13 +16,13 @@ fn checkpoints_after(situation: &mut Situation, seconds: u64) -> bool {
     decision.commands.contains(&Command::CheckpointAfterPromotion)
 }
 
-fn alone() -> Situation {
+fn leader_without_standbys() -> Situation {
     key(leader(json!(true), "", &[]), "a", 0, &[])
 }
 
 #[test]
-fn checkpoint_follows_the_loading_of_the_names() {
-    assert!(!checkpoints_after(&mut alone(), 0), "no standby has connected yet");
+fn checkpoint_waits_until_standby_names_are_loaded() {
+    assert!(!checkpoints_after(&mut leader_without_standbys(), 0), "no standby has connected yet");
     for is_loaded in [false, true] {
         let mut situation = key(leader(json!(true), "", &[("b", Async, 900)]), "a", 0, &[]);
         situation.names_settable = is_loaded;
@@ -30,9 +30,9 @@ fn checkpoint_follows_the_loading_of_the_names() {
     }
 }
 
-/// If none comes, the checkpointer must be free to turn the waiting off.
+/// If no voter connects, the checkpointer must be idle so that it can stop commits from waiting for standbys.
 #[test]
-fn quorum_checkpoint_waits_for_a_voter_unless_strict() {
+fn quorum_checkpoint_waits_for_voter_unless_strict() {
     for (streaming, is_strict, expected) in [(&[][..], false, false), (&[("b", SyncWord::Quorum, 900)], false, true), (&[], true, true)] {
         let mut situation = key(leader(json!("quorum"), "ANY 1 (b,c)", streaming), "a", 1, &["b", "c"]);
         situation.cfg.synchronous_mode_strict = is_strict;
@@ -41,9 +41,9 @@ fn quorum_checkpoint_waits_for_a_voter_unless_strict() {
 }
 
 #[test]
-fn checkpoint_waits_only_for_standbys_that_can_come() {
+fn checkpoint_waits_only_for_standbys_expected_to_connect() {
     let with_b = |change: fn(&mut Situation)| {
-        let mut situation = alone().history(&[(1, 900)]);
+        let mut situation = leader_without_standbys().history(&[(1, 900)]);
         situation.view.members.truncate(2);
         change(&mut situation);
         checkpoints_after(&mut situation, 0)
@@ -56,10 +56,10 @@ fn checkpoint_waits_only_for_standbys_that_can_come() {
         (record.timeline, record.replay_lsn) = (Some(Timeline(1)), Some(Lsn(position)));
     }
     assert!(with_b(|it| it.view.members.truncate(1)), "no other member");
-    assert!(with_b(stop), "it is stopped");
+    assert!(with_b(stop), "b is stopped");
     assert!(with_b(|it| drop(it.view.members[1].record.tags.0.insert("nosync".to_owned(), json!(true)))), "nosync");
-    assert!(with_b(|it| replay_to(it, 901)), "it needs a rewind");
-    assert!(!with_b(|it| replay_to(it, 900)), "it can follow");
+    assert!(with_b(|it| replay_to(it, 901)), "b needs a rewind");
+    assert!(!with_b(|it| replay_to(it, 900)), "b can follow without a rewind");
     let restarts = |situation: &mut Situation| {
         stop(situation);
         situation.state.replication.switched_over_from = Some("b".into());
@@ -68,8 +68,8 @@ fn checkpoint_waits_only_for_standbys_that_can_come() {
 }
 
 #[test]
-fn checkpoint_waits_as_long_as_a_standby_replays() {
-    let mut situation = alone();
+fn checkpoint_waits_while_standby_replay_advances() {
+    let mut situation = leader_without_standbys();
     for position in 1..10 {
         situation.view.members[1].record.replay_lsn = Some(Lsn(position));
         assert!(!checkpoints_after(&mut situation, 15));

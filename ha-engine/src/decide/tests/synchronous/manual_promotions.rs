@@ -8,7 +8,7 @@ use crate::decide::state::action::{Answer, Ask, Command};
 use crate::decide::tests::{Situation, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer, PrimaryMonitor};
 
-/// `a` is a primary on timeline 2, and `/sync` still names `b` as the leader.
+/// Makes `a` a primary on timeline 2, while `/sync` still names `b` as the leader.
 fn promoted(situation: Situation) -> Situation {
     let mut situation = key(situation, "b", 0, &["c"]).paused();
     situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
@@ -17,10 +17,10 @@ fn promoted(situation: Situation) -> Situation {
     situation
 }
 
-/// Otherwise `/sync` would exclude this node, and `maximum_lag_on_failover` all others.
+/// Otherwise `/sync` would exclude this node, and `maximum_lag_on_failover` would exclude all others.
 /// Must hold: LIV6
 #[test]
-fn the_timeline_and_position_are_published_only_after_the_sync_key() {
+fn timeline_and_position_are_published_only_after_sync_key() {
     for mode in [json!(true), json!("quorum")] {
         let published = |written| {
             let mut situation = promoted(leader(mode.clone(), "", &[]));
@@ -39,7 +39,7 @@ fn the_timeline_and_position_are_published_only_after_the_sync_key() {
 
 /// Must hold: LIV6
 #[test]
-fn a_stray_timeline_does_not_make_the_former_leader_depend_on_votes() {
+fn former_leader_needs_no_votes_despite_stray_timeline() {
     let wins = |is_stray: bool, history: &[(u32, u64)]| {
         let PeerAnswer::Status(mut status) = standby_answer(0) else { unreachable!() };
         status.timeline = Some(Timeline(2));
