@@ -1,4 +1,4 @@
-//! Judges the cluster's backups, and its creation from one. Pure.
+//! Evaluates the cluster's backups, and the creation of the cluster from a backup. Does no I/O.
 
 use ha_engine::operation::{Backup, BackupStatus, RecoveryState};
 use jiff::Timestamp;
@@ -11,7 +11,7 @@ const RECOVERY_RUNNING: &str = "recovery.running";
 const RECOVERY_FAILED: &str = "recovery.failed";
 const RECOVERY_BLOCKED: &str = "recovery.blocked";
 
-/// What the primary reports for the whole cluster.
+/// Returns the backup findings that the primary reports for the whole cluster.
 pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
     let backups = &status.backups;
     if !status.is_configured() {
@@ -57,7 +57,7 @@ pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
     found
 }
 
-/// For a standby that may become the primary.
+/// Returns a finding if a standby that may become the primary could not take the scheduled backups.
 pub(super) fn of_candidate(status: &BackupStatus) -> Option<Finding> {
     (status.has_schedule && !status.has_command).then(|| {
         let cause = "it has neither `quorate.backup` nor `quorate.backup_command`, so the backups would fail if it took over";
@@ -65,7 +65,8 @@ pub(super) fn of_candidate(status: &BackupStatus) -> Option<Finding> {
     })
 }
 
-/// A primary under Patroni or an earlier version neither takes backups nor reports that.
+/// Returns a finding if a standby sees that a backup is overdue. A primary under Patroni or an earlier version of Quorate takes no
+/// backups, and does not report them as overdue.
 pub(super) fn overdue_on_standby(status: &BackupStatus) -> Option<Finding> {
     let last = status.backups.last_success.as_ref()?;
     let (reason, _) = status.overdue.filter(|_| status.is_configured())?;
@@ -73,7 +74,7 @@ pub(super) fn overdue_on_standby(status: &BackupStatus) -> Option<Finding> {
     Some(Warning.finding(OVERDUE, cause, "make sure that the primary runs under this version of Quorate"))
 }
 
-/// Leaves overdue backups to a primary that reports them itself.
+/// Removes the standbys' findings about overdue backups if the primary reports on the backups itself.
 pub(super) fn prefer_the_primary(findings: &mut Vec<Finding>, members: &[Diagnostics]) {
     if members.iter().any(|member| member.leads && member.last_backup.is_some()) {
         findings.retain(|finding| finding.code != OVERDUE || finding.member.is_none());
@@ -85,7 +86,7 @@ pub(super) fn awaits_recovery(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| [RECOVERY_RUNNING, RECOVERY_FAILED, RECOVERY_BLOCKED].contains(&finding.code.as_str()))
 }
 
-/// For a node that has `quorate.recovery`, and does not need it.
+/// Returns the finding for a node that has `quorate.recovery` and no longer needs it.
 pub(super) fn leftover_recovery() -> Finding {
     let cause = "it still has `quorate.recovery`, and could return to that source and time if the cluster were lost";
     Info.finding(
@@ -97,8 +98,8 @@ pub(super) fn leftover_recovery() -> Finding {
 
 pub(super) fn of_recovery(state: &RecoveryState, scope: &str) -> Finding {
     match state {
-        RecoveryState::Running(doing) => {
-            Warning.finding(RECOVERY_RUNNING, format!("it is creating the cluster from a backup: {doing}"), "wait for it")
+        RecoveryState::Running(activity) => {
+            Warning.finding(RECOVERY_RUNNING, format!("it is creating the cluster from a backup: {activity}"), "wait for it")
         }
         RecoveryState::Failed(error) => {
             let cause = format!("it cannot create the cluster from the backup: {error}");
@@ -120,7 +121,7 @@ fn start(backup: &Backup) -> String {
     utc(backup.started())
 }
 
-/// `time` as the messages about backups show it.
+/// Formats `time` for the messages about backups.
 pub(crate) fn utc(time: Timestamp) -> String {
     time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
@@ -132,13 +133,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unfinished_recovery_hides_other_findings() {
+    fn only_unfinished_recovery_hides_other_findings() {
         assert!(awaits_recovery(&[of_recovery(&RecoveryState::Blocked, "main")]));
         assert!(!awaits_recovery(&[leftover_recovery(), Warning.finding("recovery.failing", "", "")]));
     }
 
     #[test]
-    fn standby_reports_an_overdue_backup_only_for_a_silent_primary() {
+    fn standby_reports_overdue_backup_only_if_primary_cannot() {
         let backup = json!({"id": 1, "member": "a", "reason": "schedule", "started_ms": 0});
         let status: BackupStatus =
             serde_json::from_value(json!({"has_schedule": true, "last_success": backup, "overdue": ["schedule", 0]})).unwrap();
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_failed_and_overdue_backups_change_the_exit_status() {
+    fn only_failed_and_overdue_backups_are_warnings() {
         let backup = json!({"id": 1, "member": "a", "reason": "schedule", "started_ms": 0, "ended_ms": 1, "error": null});
         let overdue = json!(["schedule", 0]);
         for (status, expected) in [
@@ -161,9 +162,9 @@ mod tests {
             (json!({"last_success": backup, "failure": backup}), vec![(Warning, "backup.failed")]),
             (json!({"running": backup, "overdue": overdue}), vec![(Warning, "backup.overdue")]),
         ] {
-            let mut whole = json!({"has_command": true, "has_schedule": true});
-            whole.as_object_mut().unwrap().extend(status.as_object().unwrap().clone());
-            let found = of_primary(&serde_json::from_value(whole).unwrap(), "main");
+            let mut merged = json!({"has_command": true, "has_schedule": true});
+            merged.as_object_mut().unwrap().extend(status.as_object().unwrap().clone());
+            let found = of_primary(&serde_json::from_value(merged).unwrap(), "main");
             assert_eq!(Vec::from_iter(found.iter().map(|finding| (finding.severity, finding.code.as_str()))), expected, "{status}");
         }
     }

@@ -1,4 +1,4 @@
-//! Judges a survey of the cluster.
+//! Evaluates a survey of the cluster and builds the report.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ use crate::config::review;
 use crate::format::status_json::{Status, config_of};
 use crate::format::stop_record::StopRecord;
 
-/// The oldest PostgreSQL that Quorate supports.
+/// The oldest PostgreSQL version that Quorate supports, as a `server_version_num`.
 const OLDEST_SERVER: u64 = 130_000;
 /// The code of the finding that the survey could not read the store.
 const NO_STORE: &str = "store.unreachable";
@@ -43,12 +43,12 @@ pub struct Report {
     pub(crate) status: String,
     /// The holder of the leader lock.
     pub leader: Option<String>,
-    /// What would happen if the leader failed.
+    /// The expected outcome if the leader failed.
     pub failover: Failover,
-    /// How many hosts may fail. `None` without a leader, or in the report of an earlier version.
+    /// The number of hosts that may fail. `None` without a leader, or in the report of an earlier version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tolerance: Option<Tolerance>,
-    /// The most severe first.
+    /// The findings, most severe first.
     pub findings: Vec<Finding>,
     /// The route of each router.
     #[serde(default)]
@@ -58,22 +58,23 @@ pub struct Report {
     pub last_backup: Option<Backup>,
 }
 
-/// What would happen if the leader's machine failed now.
+/// The expected outcome if the leader's machine failed now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Failover {
     /// The member that would take over.
     pub successor: Option<String>,
-    /// That member and all that are equally good.
+    /// The successor and all members that rank equal to it.
     #[serde(default)]
     pub(crate) candidates: Vec<String>,
-    /// The longest wait for the leader lock to expire. `None` also if the successor must then replay a backlog, which takes an unknown time.
+    /// The longest wait for the leader lock to expire. Also `None` if the successor must then replay a backlog, which takes an unknown
+    /// time.
     pub within_seconds: Option<u64>,
     /// Whether commits would be lost.
     pub loss: Loss,
-    /// The WAL that the successor has not received.
+    /// The bytes of WAL that the successor has not received.
     pub lag_bytes: Option<u64>,
-    /// The same in a sentence.
+    /// A summary of the other fields, in prose.
     pub summary: String,
 }
 
@@ -82,7 +83,7 @@ pub struct Failover {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Loss {
-    /// No synchronous commit.
+    /// No synchronous commit would be lost.
     None,
     /// Commits do not wait for the successor.
     Possible,
@@ -98,7 +99,7 @@ impl Failover {
 }
 
 impl Report {
-    /// A report for a caller's tests, with the current time and without a leader or a successor. Assign fields to change that.
+    /// Creates a report for a caller's tests, with the current time and without a leader or a successor. Assign fields to change that.
     pub fn new(scope: impl Into<String>, findings: impl IntoIterator<Item = Finding>) -> Self {
         let mut findings: Vec<Finding> = findings.into_iter().collect();
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -115,12 +116,12 @@ impl Report {
         }
     }
 
-    /// The highest severity; [`Severity::Info`] for a healthy cluster.
+    /// Returns the highest severity of the findings; [`Severity::Info`] for a healthy cluster.
     pub fn severity(&self) -> Severity {
         self.findings.iter().map(|finding| finding.severity).max().unwrap_or(Info)
     }
 
-    /// Whether the survey read the store. A member's own failure to reach it is a finding about that member.
+    /// Whether the survey could read the store. A member's own failure to reach the store does not count here.
     pub(crate) fn has_read_the_store(&self) -> bool {
         !self.findings.iter().any(|finding| finding.code == NO_STORE && finding.member.is_none())
     }
@@ -137,20 +138,20 @@ impl Report {
     }
 }
 
-/// Judges `survey`. `extra` are the caller's own findings.
+/// Evaluates `survey` and returns the report. `extra` holds the caller's own findings.
 pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp) -> Report {
     let is_reported = |own: &Finding| survey.diagnostics.iter().flat_map(|node| &node.findings).any(|other| other.cause == own.cause);
-    // With a node's file, the caller has that node's certificates.
+    // A caller that uses a node's configuration file checks the same certificates as that node, so drop the duplicates.
     let mut findings: Vec<Finding> = extra.into_iter().filter(|own| !is_reported(own)).collect();
-    findings.extend(survey.statuses.0.iter().flat_map(|(name, status)| member(survey, name, status)));
+    findings.extend(survey.statuses.0.iter().flat_map(|(name, status)| member_findings(survey, name, status)));
     // A member that is down has one finding, not one from each of its peers.
     let is_up = |peer: &String| survey.statuses.of(&peer.as_str().into()).is_some_and(|status| Status(status).is_running());
     let probed = survey.diagnostics.iter().flat_map(|diagnostics| &diagnostics.findings);
     let never_leads = |peer: &String| {
         survey.view.as_ref().is_ok_and(|view| view.member(&peer.as_str().into()).is_some_and(|member| member.record.tags.nofailover()))
     };
-    let matters = |finding: &Finding, peer: &String| is_up(peer) && !(finding.code.starts_with("login.") && never_leads(peer));
-    findings.extend(probed.filter(|finding| finding.peer.as_ref().is_none_or(|peer| matters(finding, peer))).cloned());
+    let is_relevant = |finding: &Finding, peer: &String| is_up(peer) && !(finding.code.starts_with("login.") && never_leads(peer));
+    findings.extend(probed.filter(|finding| finding.peer.as_ref().is_none_or(|peer| is_relevant(finding, peer))).cloned());
     let mut tolerance = None;
     let failover = match &survey.view {
         Ok(view) => {
@@ -170,7 +171,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
         }
     };
     let routers = survey.view.as_ref().map(|view| routers::assess(view, &survey.diagnostics, &mut findings)).unwrap_or_default();
-    // Waiting does not help a standby whose WAL is gone, so its other findings would give the wrong advice.
+    // Waiting does not help a standby whose WAL has been removed, so its other findings would give the wrong advice.
     drop_symptoms(&mut findings, MISSING_WAL, &["replication.stopped", "failover.excluded"]);
     drop_symptoms(&mut findings, EMPTY, &["member.down"]);
     // The members wait for the recovery, and the usual remedies would start an empty database.
@@ -188,7 +189,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     Report { scope: survey.scope.clone(), time, status: status_of(&findings), leader, failover, tolerance, findings, routers, last_backup }
 }
 
-/// `ok`, or the highest severity above [`Severity::Info`].
+/// Returns the highest severity above [`Severity::Info`], or `ok` if there is none.
 fn status_of(findings: &[Finding]) -> String {
     let highest = findings.iter().map(|finding| finding.severity).max();
     highest.filter(|severity| *severity > Info).map_or("ok", Severity::as_str).to_owned()
@@ -200,7 +201,8 @@ fn drop_symptoms(findings: &mut Vec<Finding>, cause: &str, symptoms: &[&str]) {
     findings.retain(|finding| !(affected.contains(&finding.member) && symptoms.contains(&finding.code.as_str())));
 }
 
-/// An expired certificate makes a sound store or agent look unreachable, so the usual advice would be wrong.
+/// Replaces the usual fix with the advice to renew, if a certificate has expired. An expired certificate makes a healthy store or agent
+/// appear unreachable.
 fn advise_renewal(findings: &mut [Finding], scope: &str) {
     let is_refusal = |finding: &Finding| certificates::is_about_expiry(&finding.cause);
     let is_expired_file = |finding: &Finding| finding.code == EXPIRY && finding.severity == Critical;
@@ -213,7 +215,8 @@ fn advise_renewal(findings: &mut [Finding], scope: &str) {
     }
 }
 
-/// A Raft node on a full disk stops voting, so the store looks as if its servers were down.
+/// Replaces the usual fix for an unreachable store if its disks are full. A Raft node on a full disk stops voting, so the store's servers
+/// appear to be down.
 fn advise_freeing_space(findings: &mut [Finding]) {
     if !findings.iter().any(|finding| finding.code == ALARM && is_about_full_disk(&finding.cause)) {
         return;
@@ -223,7 +226,7 @@ fn advise_freeing_space(findings: &mut [Finding]) {
     }
 }
 
-/// The members' reports as they would be in the election. A standby whose recovery fails would be down by then.
+/// Returns the members' reports as they would be in an election. Omits a standby whose recovery fails, which would be down by then.
 fn expected_reports(survey: &Survey, awaits_reload: bool) -> Vec<PeerReport> {
     let obstacle = |name| survey.diagnostics_of(name)?.promotion_obstacle(awaits_reload);
     let reports = survey.statuses.0.iter().zip(survey.statuses.reports());
@@ -235,7 +238,7 @@ fn expected_reports(survey: &Survey, awaits_reload: bool) -> Vec<PeerReport> {
     expected.collect()
 }
 
-/// Lists once what all of several members have skipped.
+/// Merges the findings about a check that every member has skipped into one finding, if there are several members.
 fn merge_skipped(findings: &mut Vec<Finding>, members: usize) {
     let mut counts = BTreeMap::<String, usize>::new();
     findings.iter().filter(|finding| finding.code == SKIPPED).for_each(|finding| *counts.entry(finding.cause.clone()).or_default() += 1);
@@ -245,8 +248,8 @@ fn merge_skipped(findings: &mut Vec<Finding>, members: usize) {
     }
 }
 
-/// What a member's own status shows.
-fn member(survey: &Survey, name: &MemberName, status: &Result<Value, String>) -> Vec<Finding> {
+/// Returns the findings from a member's own status.
+fn member_findings(survey: &Survey, name: &MemberName, status: &Result<Value, String>) -> Vec<Finding> {
     let leads = survey.view.as_ref().is_ok_and(|view| view.leader_name() == Some(name));
     let outage = if leads { Critical } else { Warning };
     let status = match status {
@@ -276,15 +279,15 @@ fn member(survey: &Survey, name: &MemberName, status: &Result<Value, String>) ->
         found.push(Critical.finding("failsafe.active", "the leader runs without the store", "restore the leader's access to the store"));
     }
     match survey.diagnostics_of(name) {
-        None => found.extend(unprobed(status)),
+        None => found.extend(findings_without_diagnostics(status)),
         Some(node) if node.uncatalogued.is_none() => found.push(skipped("its configuration and programs, because its agent is too old")),
         Some(_) => {}
     }
     found.into_iter().map(|finding| finding.on(name.as_str())).collect()
 }
 
-/// The findings for a member that sent no diagnostics.
-fn unprobed(status: Status<'_>) -> Vec<Finding> {
+/// Returns the findings for a member that sent no diagnostics.
+fn findings_without_diagnostics(status: Status<'_>) -> Vec<Finding> {
     const UNCHECKED: &str = "so its configuration, programs, logins, disks, slots, certificates and fencing were not checked";
     if status.0.get("quorate").is_some() {
         let cause = format!("its agent sent no diagnostics, {UNCHECKED}");
@@ -299,7 +302,7 @@ fn unprobed(status: Status<'_>) -> Vec<Finding> {
     old.into_iter().chain([Info.finding("member.patroni", cause, fix)]).collect()
 }
 
-/// A survey whose store responded.
+/// A survey that could read the store, with the forecast of the next election.
 struct Cluster<'a> {
     survey: &'a Survey,
     view: &'a ClusterView,
@@ -309,7 +312,7 @@ struct Cluster<'a> {
 
 impl Cluster<'_> {
     fn assess(&self, findings: &mut Vec<Finding>) -> Failover {
-        findings.extend(self.keys());
+        findings.extend(self.key_findings());
         findings.extend(self.missing_members());
         findings.extend(self.view.members.iter().filter_map(|member| self.replication(member)));
         let Some(leader) = self.view.leader_name() else {
@@ -322,10 +325,10 @@ impl Cluster<'_> {
             findings.extend(self.excluded().filter(|_| !self.cfg.pause));
             return Failover::none("The cluster has no leader.");
         };
-        let premise = self.premise(leader);
+        let summary_prefix = self.summary_prefix(leader);
         if self.cfg.pause {
             findings.push(Critical.finding("cluster.paused", "maintenance mode turns automatic failover off", "run `quoratectl resume`"));
-            return Failover::none(&format!("{premise}, no member would take over: the cluster is in maintenance mode."));
+            return Failover::none(&format!("{summary_prefix}, no member would take over: the cluster is in maintenance mode."));
         }
         findings.extend(self.differences(leader));
         findings.extend(self.excluded());
@@ -336,7 +339,7 @@ impl Cluster<'_> {
         if self.election.eligible() == 0 {
             let fix = "correct the findings about the standbys, or add a standby";
             findings.push(Critical.finding("failover.none", "no member could win an election", fix));
-            return Failover::none(&format!("{premise}, no member would take over."));
+            return Failover::none(&format!("{summary_prefix}, no member would take over."));
         }
         findings.extend(self.fencing(leader));
         findings.extend(self.strict_mode());
@@ -352,8 +355,8 @@ impl Cluster<'_> {
         self.survey.statuses.of(member).map(Status).filter(|status| status.is_running())
     }
 
-    /// The start of the summary.
-    fn premise(&self, leader: &MemberName) -> String {
+    /// Returns the opening clause of the failover summary.
+    fn summary_prefix(&self, leader: &MemberName) -> String {
         match self.survey.statuses.of(leader) {
             Some(_) => format!("If {leader} failed now"),
             None => format!("The leader {leader} does not respond. If it has failed"),
@@ -365,9 +368,10 @@ impl Cluster<'_> {
         let successor = self.election.winners().next();
         let received = |member| self.status(member).map(Status::received);
         let lag_bytes = received(leader).zip(successor.and_then(received)).map(|(end, received)| end.saturating_sub(received));
-        let waits = !self.survey.diagnostics.iter().flat_map(|node| &node.findings).any(|finding| finding.code == "sync.local_commit");
+        let commits_wait =
+            !self.survey.diagnostics.iter().flat_map(|node| &node.findings).any(|finding| finding.code == "sync.local_commit");
         let (loss, effect) = match lag_bytes {
-            _ if self.election.synchronous && waits => (Loss::None, "No synchronous commit would be lost.".to_owned()),
+            _ if self.election.synchronous && commits_wait => (Loss::None, "No synchronous commit would be lost.".to_owned()),
             Some(0) => (Loss::Possible, "It has all WAL now, but commits do not wait for it.".to_owned()),
             Some(bytes) => (Loss::Possible, format!("The commits in the last {} of WAL would be lost.", size(bytes))),
             None => (Loss::Unknown, "The loss is unknown, because the leader does not report its position.".to_owned()),
@@ -379,12 +383,12 @@ impl Cluster<'_> {
             None => format!("within {seconds} s"),
             Some(bytes) => format!("only after replaying a backlog of {} of WAL, which takes an unknown time", size(bytes)),
         };
-        let summary = format!("{}, {names} would take over {when}. {effect}", self.premise(leader));
+        let summary = format!("{}, {names} would take over {when}. {effect}", self.summary_prefix(leader));
         let within_seconds = backlog.is_none().then_some(seconds);
         Failover { successor: successor.map(ToString::to_string), candidates, within_seconds, loss, lag_bytes, summary }
     }
 
-    /// How the standbys differ from the leader.
+    /// Returns the findings about how the standbys differ from the leader.
     fn differences(&self, leader: &MemberName) -> Vec<Finding> {
         let offer = |name| self.survey.diagnostics_of(name)?.offer.as_ref();
         let mut found = Vec::new();
@@ -399,8 +403,8 @@ impl Cluster<'_> {
         found
     }
 
-    /// The dynamic configuration and the other keys.
-    fn keys(&self) -> Vec<Finding> {
+    /// Returns the findings about the dynamic configuration and about damaged keys.
+    fn key_findings(&self) -> Vec<Finding> {
         let empty = Map::new();
         let document = self.view.config.as_ref().and_then(|config| config.data.as_ref()).unwrap_or(&empty);
         let mistake =
@@ -413,7 +417,7 @@ impl Cluster<'_> {
         review::mistakes_given(document, &accepted).into_iter().map(mistake).chain(damages).collect()
     }
 
-    /// A dead member has no key, but `/status` lists it for `member_slots_ttl`.
+    /// Returns a finding for each dead member. Such a member has no key, but `/status` lists it for `member_slots_ttl`.
     fn missing_members(&self) -> impl Iterator<Item = Finding> {
         let is_member = |slot: &String| self.view.members.iter().any(|member| slot_name_from_member(member.name.as_str()) == *slot);
         self.view.status.retain_slots.iter().filter(move |slot| !is_member(slot)).map(|slot| {
@@ -444,7 +448,7 @@ impl Cluster<'_> {
         Some(finding.on(name.as_str()))
     }
 
-    /// The running standbys that would stay out of the election.
+    /// Returns the findings about running standbys that would be excluded from the election.
     fn excluded(&self) -> impl Iterator<Item = Finding> {
         self.election.standbys.iter().filter_map(|(name, prospect)| {
             let Prospect::Excluded { rule, reason } = prospect else { return None };
@@ -453,7 +457,7 @@ impl Cluster<'_> {
             let is_intended = member.record.tags.nofailover() || (*rule == Some(Rule::RaceNotSynchronous) && !has_name_problem);
             let has_own_finding =
                 self.survey.diagnostics_of(name).is_some_and(|node| node.promotion_obstacle(promotion_awaits_reload(&self.cfg)).is_some());
-            // Listing these on every sound cluster would be noise.
+            // Intended exclusions would be noise on every healthy cluster.
             if self.status(name)?.is_primary() || has_own_finding || (is_intended && self.election.eligible() > 0) {
                 return None;
             }
@@ -461,7 +465,7 @@ impl Cluster<'_> {
                 _ if self.view.is_unlocked() => "start the members that are down, or accept a loss with `quoratectl failover`",
                 Some(Rule::RaceLag) => "let it catch up, or raise `maximum_lag_on_failover`",
                 Some(Rule::RaceNoFailover) if is_intended => "remove the tag if it should be able to lead",
-                Some(Rule::RaceNotSynchronous) => self.way_into_sync(member),
+                Some(Rule::RaceNotSynchronous) => self.sync_remedy(member),
                 Some(Rule::RaceNotInFailsafe) => "wait until the leader lists it, or check the leader's access to the store",
                 Some(Rule::RaceOldTimeline) => "if it cannot follow the leader, run `quoratectl reinit` for it",
                 Some(Rule::RaceNoQuorum) => "start the other standbys",
@@ -472,12 +476,12 @@ impl Cluster<'_> {
         })
     }
 
-    /// The code with which the leader explains why it does not choose `name`.
+    /// Returns the leader's reason code for not choosing `name` as a synchronous standby.
     fn sync_exclusion(&self, name: &MemberName) -> Option<&str> {
         self.view.leader_member()?.record.other.get(SYNC_EXCLUDED)?[name.as_str()].as_str()
     }
 
-    fn way_into_sync(&self, member: &Member) -> &'static str {
+    fn sync_remedy(&self, member: &Member) -> &'static str {
         let tags = &member.record.tags;
         match self.sync_exclusion(&member.name) {
             Some("name_in_use") => "another replication connection to the leader uses its name: give that one its own `application_name`",
@@ -506,18 +510,18 @@ impl Cluster<'_> {
     fn strict_mode(&self) -> Option<Finding> {
         let is_strict = self.election.synchronous && self.cfg.synchronous_mode_strict;
         let standbys = self.election.standbys.iter().filter_map(|(name, _)| self.view.member(name));
-        let able = standbys.filter(|member| !member.record.tags.nosync() && self.status(&member.name).is_some());
-        (is_strict && able.count() < 2).then(|| {
+        let sync_capable = standbys.filter(|member| !member.record.tags.nosync() && self.status(&member.name).is_some());
+        (is_strict && sync_capable.count() < 2).then(|| {
             let cause = "in strict mode, commits on the new primary would wait until another standby returns";
             Warning.finding("sync.no_spare", cause, "add a standby that can be synchronous")
         })
     }
 
-    /// Whether the embedded store keeps its majority without the leader's machine.
+    /// Returns a finding if voters of the embedded store do not respond, or if the store would lose its majority with the leader's machine.
     fn quorum(&self, leader: &MemberName) -> Option<Finding> {
         let voters = self.survey.voters()?;
-        let lost = self.survey.diagnostics_of(leader).and_then(|node| node.raft.as_ref()).is_some_and(|own| own.votes);
-        let severity = if voters.survive(lost) { Warning } else { Critical };
+        let leader_votes = self.survey.diagnostics_of(leader).and_then(|node| node.raft.as_ref()).is_some_and(|own| own.votes);
+        let severity = if voters.survive(leader_votes) { Warning } else { Critical };
         let (total, unreachable) = (voters.total, voters.unreachable.join(", "));
         let (cause, fix) = match severity {
             _ if !unreachable.is_empty() => (format!("of {total} Raft voters, these do not respond: {unreachable}"), "start them"),

@@ -1,4 +1,4 @@
-//! The results of a check, as they are sent and printed.
+//! The results of a check, in the form in which they are sent and printed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::router_json;
 
-/// How much a finding matters.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Severity {
-    /// It does not affect the exit status.
+    /// A note that does not affect the exit status.
     Info,
     /// A failover would work, but something needs attention.
     Warning,
@@ -31,7 +31,7 @@ impl Severity {
         }
     }
 
-    /// A finding about the whole cluster.
+    /// Creates a finding about the whole cluster.
     pub(crate) fn finding(self, code: &str, cause: impl Into<String>, fix: impl Into<String>) -> Finding {
         // A cause can quote another program, and `GET /check` needs no credentials.
         Finding {
@@ -49,23 +49,23 @@ impl Severity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Finding {
-    /// How much it matters.
+    /// The severity of the problem.
     pub severity: Severity,
     /// A stable name for scripts.
     pub code: String,
     /// The member that has the problem; `None` for the whole cluster.
     pub member: Option<String>,
-    /// The member that `member` could not use.
+    /// The other member, if the problem is that `member` could not connect or log in to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// What is wrong.
+    /// The description of the problem.
     pub cause: String,
-    /// What to do.
+    /// The recommended action.
     pub fix: String,
 }
 
 impl Finding {
-    /// A finding about the whole cluster, for a caller's tests.
+    /// Creates a finding about the whole cluster, for a caller's tests.
     pub fn new(severity: Severity, code: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         severity.finding(code, cause, fix)
     }
@@ -87,39 +87,41 @@ pub(crate) struct Diagnostics {
     pub(super) findings: Vec<Finding>,
     /// Whether a lease guard or a watchdog is armed.
     pub(super) fenced: bool,
-    /// Absent unless the agent is a node of the embedded store.
+    /// The voters that the agent sees. `None` unless the agent is a node of the embedded store.
     pub(super) raft: Option<Voters>,
-    /// Whether it held the leader lock and ran the primary.
+    /// Whether the member held the leader lock and ran the primary or the standby leader.
     #[serde(default)]
     pub(super) leads: bool,
     #[serde(default)]
     pub(super) routers: Vec<HeardRouter>,
     pub(super) offer: Option<Offer>,
-    /// The configured parameters that its PostgreSQL accepts, and the catalog lacks. An agent without a preflight sends none.
+    /// The configured parameters that the member's PostgreSQL accepts although the catalog lacks them. `None` if the agent is too old to
+    /// run a preflight.
     pub(super) uncatalogued: Option<Vec<String>>,
-    /// The cluster's last successful one.
+    /// The cluster's last successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) last_backup: Option<Backup>,
-    /// The parameter of its PostgreSQL, by which `quoratectl` reads a time zone abbreviation.
+    /// The server's `log_timezone`, which `quoratectl` uses to resolve a time zone abbreviation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) log_timezone: Option<String>,
-    /// Whether it is a standby that waits for `recovery_min_apply_delay`.
+    /// Whether the member is a standby that waits for `recovery_min_apply_delay`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_delaying_replay: bool,
 }
 
-/// What a server offers its clients.
+/// The properties of a server that affect its clients. The check compares them between the leader and each standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) hba: Option<Vec<RuleDigest>>,
-    /// Of all rules as they are written. Members that resolve each other's names differently make different digests of the same rules.
+    /// The checksum of all rules as they are written. Members that resolve each other's names differently compute different digests of the
+    /// same rules.
     pub(super) hba_checksum: Option<u32>,
-    /// With their versions.
+    /// The collations in use, with their versions.
     pub(super) collations: BTreeMap<String, String>,
-    /// Those that are not permanent, and whether `ignore_slots` lists them.
+    /// The logical slots that are not permanent, each with whether `ignore_slots` lists it.
     pub(super) logical_slots: BTreeMap<String, bool>,
     pub(super) features: BTreeSet<String>,
-    /// Quorate 0.1.1 sends none.
+    /// The format of the data pages. Quorate 0.1.1 does not send it.
     #[serde(default)]
     pub(super) page_format: PageFormat,
 }
@@ -133,11 +135,11 @@ pub(super) struct RuleDigest {
     pub(super) rejects: bool,
 }
 
-/// A router, as one agent knows it.
+/// The last report that one agent has received from a router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeardRouter {
     pub(super) name: String,
-    /// Whether it still calls.
+    /// Whether the router still sends requests to the agent.
     pub(super) is_live: bool,
     pub(super) state: Option<router_json::State>,
 }
@@ -156,32 +158,33 @@ pub(super) struct Voters {
     pub(super) total: usize,
     /// The addresses of the voters that do not respond.
     pub(super) unreachable: Vec<String>,
-    /// The addresses of the others. Quorate 0.1.2 sends none.
+    /// The addresses of the voters that respond. Quorate 0.1.2 does not send them.
     #[serde(default)]
     pub(super) responding: Vec<String>,
 }
 
 impl Voters {
-    /// Whether the voters that respond are a majority, with one fewer if `one_lost`.
+    /// Whether the responding voters form a majority. With `one_lost`, they must do so after losing one more voter.
     pub(super) fn survive(&self, one_lost: bool) -> bool {
         self.total.saturating_sub(self.unreachable.len() + usize::from(one_lost)) > self.total / 2
     }
 }
 
-/// The first of many `findings` with one code, and one that counts the others. A response has a limited size.
+/// Truncates a long list of `findings` with the same code, because a response has a limited size. The last finding then states how many
+/// were omitted.
 pub(super) fn abridged(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
-    const MOST: usize = 500;
+    const MAX_FINDINGS: usize = 500;
     let mut all = Vec::from_iter(findings);
-    let omitted = all.len().saturating_sub(MOST);
-    all.truncate(MOST + 1);
-    if let Some(last) = all.get_mut(MOST) {
+    let omitted = all.len().saturating_sub(MAX_FINDINGS);
+    all.truncate(MAX_FINDINGS + 1);
+    if let Some(last) = all.get_mut(MAX_FINDINGS) {
         last.cause = format!("this list omits {omitted} more with the same code");
         "correct the listed ones, and run the check again".clone_into(&mut last.fix);
     }
     all
 }
 
-/// `bytes` in the largest unit that leaves at least 10.
+/// Formats `bytes` in the largest unit in which the number is at least 10.
 pub(crate) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift >= 10).unwrap_or((0, "bytes"));
@@ -193,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_list_of_findings_ends_with_the_number_of_the_others() {
+    fn truncated_findings_end_with_omitted_count() {
         for (count, shown, last) in [(500, 500, "499"), (520, 501, "this list omits 20 more with the same code")] {
             let found = abridged((0..count).map(|number| Severity::Warning.finding("code", number.to_string(), "")));
             assert_eq!((found.len(), found[shown - 1].cause.as_str()), (shown, last));

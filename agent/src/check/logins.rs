@@ -1,43 +1,45 @@
-//! Chooses the members that an agent logs in to. A replication login takes a WAL sender, so it must leave those that standbys need. Pure.
+//! Chooses the members on which an agent tests its logins. A replication login takes a WAL sender, so the tests must leave enough senders
+//! for the standbys. Does no I/O.
 //!
-//! The members form a ring by name, and each tries its next few. A member with N spare senders gets logins from at most N others.
+//! The members form a ring, sorted by name, and each tests the next few. A member with N spare senders gets logins from at most N others.
 
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::settings::values;
 
 use crate::format::status_json::Status;
 
-/// Up to this many members, each tries all others.
-const SMALL: usize = 5;
-/// How many each tries in a larger cluster.
+/// In a cluster of up to this many members, each member tests all others.
+const SMALL_CLUSTER: usize = 5;
+/// The number of members that each member tests in a larger cluster.
 const NEIGHBOURS: usize = 2;
 
-/// The members after `me` on the ring, nearest first.
+/// Returns the members that `me` tests: its successors on the ring, nearest first.
 pub(super) fn neighbours<'a>(view: &'a ClusterView, me: &MemberName) -> Vec<&'a Member> {
     let mut others: Vec<&Member> = view.members.iter().filter(|member| member.name != *me).collect();
     others.sort_by_key(|member| (member.name < *me, &member.name));
-    others.truncate(if others.len() < SMALL { SMALL } else { NEIGHBOURS });
+    others.truncate(if others.len() < SMALL_CLUSTER { SMALL_CLUSTER } else { NEIGHBOURS });
     others
 }
 
-/// How many WAL senders of `target` no client uses and no standby waits for. `configured` is the cluster's `max_wal_senders`.
+/// Returns the number of WAL senders on `target` that are neither in use nor needed by a disconnected standby. `configured` is the
+/// cluster's `max_wal_senders`.
 pub(super) fn free_senders(view: &ClusterView, target: &MemberName, status: Status<'_>, configured: usize) -> usize {
     let running = status.pending().find(|(name, ..)| *name == "max_wal_senders").and_then(|(_, old, _)| values::int(old, None));
     let senders = status.0["replication"].as_array().into_iter().flatten().map(|sender| &sender["application_name"]);
-    // The other probes have their own share.
+    // The probes of other members do not count, because `may_try` limits them separately.
     let clients: Vec<_> = senders.filter(|name| *name != "Patroni").collect();
     let follows = |member: &&Member| {
         let upstream = member.record.tags.replicatefrom().and_then(|name| view.member(&name.into()));
         member.name != *target && upstream.map(|upstream| &upstream.name).or(view.leader_name()).is_none_or(|name| name == target)
     };
     let absent = view.members.iter().filter(follows).filter(|member| !clients.iter().any(|name| *name == member.name.as_str()));
-    // A base backup takes two.
-    let awaited: usize =
+    // A member that is not running may need a base backup, which takes two senders.
+    let reserved: usize =
         absent.map(|member| if member.record.is_running() { usize::from(!member.record.tags.nostream()) } else { 2 }).sum();
-    running.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(configured).saturating_sub(clients.len() + awaited)
+    running.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(configured).saturating_sub(clients.len() + reserved)
 }
 
-/// Whether the neighbour at `index` may be tried. One sender stays free for a standby that reconnects.
+/// Whether the agent may log in to the neighbour at `index`, which has `free` senders. One stays free for a standby that reconnects.
 pub(super) fn may_try(index: usize, free: usize) -> bool {
     index + 1 < free
 }
@@ -50,8 +52,8 @@ mod tests {
     use crate::ctl::testing::{DEMO, view};
 
     #[test]
-    fn probes_grow_with_the_cluster_and_never_take_a_standbys_sender() {
-        // Members, `max_wal_senders`, connected standbys, and the logins to the leader and to all.
+    fn login_probes_scale_linearly_and_leave_senders_for_standbys() {
+        // Each row has the cluster size, `max_wal_senders`, the connected standbys, and the expected logins (to the leader, in total).
         for (size, limit, connected, expected) in
             [(3, 10, 2, (2, 6)), (3, 4, 2, (1, 5)), (3, 3, 0, (0, 4)), (5, 10, 4, (4, 20)), (20, 30, 19, (2, 40)), (20, 20, 5, (0, 38))]
         {

@@ -5,14 +5,15 @@
 //!   the caller:  the store's view, GET /patroni of each member ────┴─► survey ─► cluster ─► Report
 //! ```
 //!
-//! `probes`, `own_file`, `volumes` and `survey` only observe. The other modules judge, in pure functions.
+//! `probes`, `own_file`, `volumes` and `survey` only collect data. The other modules evaluate it, in pure functions.
 //!
-//! The command waits up to 5 s for the store, and then up to 4 s for the members, which it asks concurrently. While it reads the store, it
+//! The command waits up to 5 s for the store, and then up to 4 s for the members, which it polls concurrently. While it reads the store, it
 //! starts the probes of the members that its own agent knows, and it uses that list if the store is down. An agent's probes take at most
 //! 2.5 s, and their results are reused for a second.
 //!
-//! A scraped agent runs the check once a minute, on its own view of the store. For that check, each member runs its probes at most every
-//! 30 s. It repeats the preflight and the query for the store's alarms every 10 minutes, or when its settings, state or role change.
+//! An agent whose metrics are scraped runs the check once a minute, on its own view of the store. For that check, each member runs its
+//! probes at most every 30 s. It repeats the preflight and the query for the store's alarms every 10 minutes, or when its settings, state
+//! or role change.
 
 mod backups;
 mod cluster;

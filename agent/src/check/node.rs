@@ -1,4 +1,4 @@
-//! Judges the probes of one node.
+//! Evaluates the probe results of one node.
 
 use ha_engine::Snapshot;
 use ha_engine::decide::empty_node;
@@ -14,17 +14,17 @@ use crate::config::Override;
 
 /// The code of the finding that a standby can never catch up.
 pub(super) const MISSING_WAL: &str = "replication.missing_wal";
-/// The code of the finding that a member has no data and no source for it.
+/// The code of the finding that a member has no data and no source to copy it from.
 pub(super) const EMPTY: &str = "member.empty";
 /// The code of the finding that a certificate has expired, or will soon.
 pub(super) const EXPIRY: &str = "certificate.expiry";
 /// The code of the finding that the store cannot write.
 pub(super) const ALARM: &str = "store.alarm";
 
-/// The remedy for a certificate file that is not in use.
-const UNLOADED: &str = "reload the member; if that does not help, its log or PostgreSQL's shows why, such as a key that does not match";
+/// The fix for a certificate file that has changed and has not been loaded.
+const UNLOADED_FIX: &str = "reload the member; if that does not help, its log or PostgreSQL's shows why, such as a key that does not match";
 
-/// What an agent has observed.
+/// The probe results of one agent.
 pub(super) struct Node<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) is_leader: bool,
@@ -38,14 +38,14 @@ pub(super) struct Node<'a> {
     pub(super) can_rewind: bool,
     pub(super) certificates: Vec<Certificate>,
     pub(super) overrides: Vec<Override>,
-    /// Seconds since the epoch.
+    /// The current time, in seconds since the Unix epoch.
     pub(super) now: i64,
 }
 
-/// Why a call to another agent failed.
+/// The reason why a request to another agent failed.
 pub(super) enum PeerFault {
     Unreachable(String),
-    /// Its access rules reject failsafe requests.
+    /// The peer's access rules reject failsafe requests.
     Denied(String),
 }
 
@@ -72,7 +72,7 @@ fn empty(snapshot: &Snapshot, membership: &Membership) -> Option<Finding> {
 fn connections(node: &Node<'_>) -> Vec<Finding> {
     let replication = node.diagnosis.replication_logins.iter().map(|(peer, error)| {
         let fix = format!("check `pg_hba` and `max_wal_senders` on {peer}, and `postgresql.authentication.replication` here");
-        // The login itself may be in order.
+        // If the peer is out of WAL senders, the login itself may be configured correctly.
         let severity = if error.contains("max_wal_senders") { Warning } else { Critical };
         severity.finding("login.replication", format!("it could not stream from {peer} after a failover: {error}"), fix).towards(peer)
     });
@@ -103,10 +103,10 @@ fn store(node: &Node<'_>) -> Vec<Finding> {
     if view.is_none() {
         found.push(Critical.finding("store.unreachable", "its last read of the store failed", "see the agent's log for the store's error"));
     }
-    // A renewal that took all of `retry_timeout` would still leave this much.
-    let least = settings.global.retry_timeout / 2;
+    // Even a renewal that took all of `retry_timeout` would leave this margin.
+    let min_margin = settings.global.retry_timeout / 2;
     for (severity, which, margin) in [(Warning, "its last", timings.lease_margin()), (Info, "an earlier", timings.lowest_lease_margin())] {
-        if let Some(margin) = margin.filter(|margin| node.is_leader && *margin < least) {
+        if let Some(margin) = margin.filter(|margin| node.is_leader && *margin < min_margin) {
             let cause = format!("{which} lock renewal came {:.1} s before the primary would have been stopped", margin.as_secs_f64());
             found.push(severity.finding("lease.margin", cause, "check the store's latency and this machine's load, or raise `ttl`"));
             break;
@@ -124,7 +124,7 @@ pub(super) fn alarm(cause: &str) -> Finding {
     Critical.finding(ALARM, cause, fix)
 }
 
-/// The error arrives as text from another process.
+/// Whether `error` reports a full disk or an exceeded quota. It arrives as text from another process, so this matches the error number.
 pub(super) fn is_about_full_disk(error: &str) -> bool {
     [Errno::ENOSPC, Errno::EDQUOT].into_iter().any(|errno| error.contains(&format!("(os error {})", errno as i32)))
 }
@@ -147,7 +147,7 @@ fn rewind(node: &Node<'_>) -> Option<Finding> {
 
 fn server(node: &Node<'_>) -> Vec<Finding> {
     let Diagnosis { hoarding_slots, lost_slots, unarchived, local_commit, query_error, .. } = &node.diagnosis;
-    let hoarding = hoarding_slots.iter().map(|(slot, bytes)| {
+    let retaining = hoarding_slots.iter().map(|(slot, bytes)| {
         let cause = format!("the slot {slot} has no consumer and keeps {} of WAL", size(*bytes));
         Warning.finding("slot.retaining", cause, "start its consumer, drop the slot, or set `max_slot_wal_keep_size`")
     });
@@ -173,7 +173,7 @@ fn server(node: &Node<'_>) -> Vec<Finding> {
         let fix = "check `max_connections` and `postgresql.authentication.superuser`";
         Warning.finding("login.local", format!("the agent cannot open a new session on its server: {error}"), fix)
     });
-    hoarding.chain(lost).chain(archiver).chain(commit).chain(query).collect()
+    retaining.chain(lost).chain(archiver).chain(commit).chain(query).collect()
 }
 
 fn prepared_transactions(node: &Node<'_>) -> Vec<Finding> {
@@ -190,7 +190,7 @@ fn prepared_transactions(node: &Node<'_>) -> Vec<Finding> {
     abridged(node.diagnosis.prepared_transactions.iter().map(finding))
 }
 
-/// The archive, this standby's supply of WAL, and the permanent logical slots.
+/// Returns the findings about the archive, the WAL that this standby is missing, and the permanent logical slots.
 fn wal(node: &Node<'_>) -> Vec<Finding> {
     let (wal, settings) = (node.wal, &node.snapshot.settings);
     let gap = wal.archive_gap.iter().map(|gap| {
@@ -241,14 +241,14 @@ pub(super) fn certificate(certificate: &Certificate, scope: &str, now: i64) -> O
 fn unloaded(certificate: &Certificate) -> Option<Finding> {
     certificate.in_use.as_ref()?;
     let cause = format!("{} has changed, but its previous certificate is still in use", certificate.path.display());
-    Some(Warning.finding("certificate.unloaded", cause, UNLOADED))
+    Some(Warning.finding("certificate.unloaded", cause, UNLOADED_FIX))
 }
 
-/// The finding for a certificate that needs to be renewed.
+/// Returns a finding if the certificate has expired or expires soon.
 pub(crate) fn expiry(certificate: &Certificate, scope: &str, now: i64) -> Option<Finding> {
     let expiry = certificate.expiry(now)?;
     let severity = if expiry.has_expired { Critical } else { Warning };
     let is_renewed = Certificate { in_use: None, ..certificate.clone() }.expiry(now).is_none();
-    let fix = if is_renewed { UNLOADED.to_owned() } else { certificates::renewal(Some(scope)) };
+    let fix = if is_renewed { UNLOADED_FIX.to_owned() } else { certificates::renewal(Some(scope)) };
     Some(severity.finding(EXPIRY, expiry.text, fix))
 }

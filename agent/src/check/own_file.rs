@@ -1,4 +1,4 @@
-//! Finds out whether the agent and its server would start with the agent's file as it is on disk. Changes nothing.
+//! Checks whether the agent and its server would start with the configuration file that is on disk. Changes nothing.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use crate::config::{AgentSettings, LocalConfig};
 use crate::telemetry::rolling::FILE_NAME;
 
 pub(super) async fn check(handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Option<Finding> {
-    let error = format!("{:#}", try_out(handle, Arc::clone(source), deadline).await.err()?);
-    // The other lines quote the file.
+    let error = format!("{:#}", validate(handle, Arc::clone(source), deadline).await.err()?);
+    // Only the first line is reported, because the other lines quote the file.
     let cause = format!("its agent's configuration on disk does not work: {}", error.lines().next()?);
     Some(Warning.finding(OWN_FILE, cause, "correct it before the agent restarts; `quorate --validate-config -i` has the details"))
 }
 
-async fn try_out(handle: &EngineHandle, source: Arc<AgentSettings>, deadline: Deadline) -> anyhow::Result<()> {
-    let present_watchdog = handle.snapshot().settings.watchdog.clone();
+async fn validate(handle: &EngineHandle, source: Arc<AgentSettings>, deadline: Deadline) -> anyhow::Result<()> {
+    let current_watchdog = handle.snapshot().settings.watchdog.clone();
     let read = move || {
         let (local, changed) = source.on_disk()?;
         local.router()?;
         check_named_files(&local)?;
         // The member's status already reports on the watchdog in use.
-        changed.iter().map(|settings| &settings.watchdog).filter(|next| **next != present_watchdog).try_for_each(check_watchdog)?;
+        changed.iter().map(|settings| &settings.watchdog).filter(|next| **next != current_watchdog).try_for_each(check_watchdog)?;
         anyhow::Ok(changed)
     };
     let Some(settings) = tokio::task::spawn_blocking(read).await?? else { return Ok(()) };
@@ -41,7 +41,7 @@ async fn try_out(handle: &EngineHandle, source: Arc<AgentSettings>, deadline: De
     error.map_or(Ok(()), |error| Err(anyhow::Error::msg(error)))
 }
 
-/// Checks the certificates and the log file. Blocks.
+/// Checks that the configured certificates, keys and log file are usable. Does blocking I/O.
 fn check_named_files(local: &LocalConfig) -> anyhow::Result<()> {
     if let Some(tls) = local.rest_api()?.0.to_server_tls() {
         tls.config().context("the certificates of the REST API cannot be used")?;
@@ -51,20 +51,24 @@ fn check_named_files(local: &LocalConfig) -> anyhow::Result<()> {
         HttpClientSettings::for_peers(ctl).client()?;
     }
     if let Some(key) = local.store().ok().and_then(|store| store.options.get("key")?.as_str().map(str::to_owned)) {
-        allows(Path::new(&key), AccessFlags::R_OK, "read the store's key")?;
+        check_access(Path::new(&key), AccessFlags::R_OK, "read the store's key")?;
     }
     let Some(log) = local.log()?.0.file else { return Ok(()) };
     match log.dir.join(FILE_NAME) {
-        file if file.exists() => allows(&file, AccessFlags::W_OK, "write the log file"),
-        _ => allows(&log.dir, AccessFlags::W_OK | AccessFlags::X_OK, "create the log file in"),
+        file if file.exists() => check_access(&file, AccessFlags::W_OK, "write the log file"),
+        _ => check_access(&log.dir, AccessFlags::W_OK | AccessFlags::X_OK, "create the log file in"),
     }
 }
 
-/// Opening the device would arm it. Blocks.
+/// Checks the permissions of a required watchdog device without opening it, which would arm it. Does blocking I/O.
 fn check_watchdog(watchdog: &WatchdogSettings) -> anyhow::Result<()> {
-    if watchdog.mode == WatchdogMode::Required { allows(&watchdog.device, AccessFlags::W_OK, "use the required watchdog") } else { Ok(()) }
+    if watchdog.mode == WatchdogMode::Required {
+        check_access(&watchdog.device, AccessFlags::W_OK, "use the required watchdog")
+    } else {
+        Ok(())
+    }
 }
 
-fn allows(path: &Path, mode: AccessFlags, action: &str) -> anyhow::Result<()> {
+fn check_access(path: &Path, mode: AccessFlags, action: &str) -> anyhow::Result<()> {
     access(path, mode).map_err(std::io::Error::from).with_context(|| format!("cannot {action} `{}`", path.display()))
 }

@@ -1,4 +1,4 @@
-//! Judges a node's preflight, and says which of its findings prevent a restart or a promotion.
+//! Evaluates a node's preflight, and determines which of its findings prevent a restart or a promotion.
 
 use ha_engine::ports::{Fault, Preflight, Rebuild, RebuildKind, Rejection};
 use ha_engine::settings::{GlobalConfig, SyncMode};
@@ -46,7 +46,7 @@ fn rebuilds(all: &[Rebuild]) -> Vec<Finding> {
     };
     let outdated = of_kind(RebuildKind::Upgrade, "index.outdated");
     let mut mismatches = of_kind(RebuildKind::Collation, "collation.mismatch");
-    // Their rebuild would end the other findings, without correcting any stored column.
+    // Rebuilding for a collation mismatch first would clear the `index.outdated` findings without correcting any stored column.
     for finding in mismatches.iter_mut().filter(|_| !outdated.is_empty()) {
         finding.fix = format!("first follow the fix of each index.outdated; then, {}", finding.fix);
     }
@@ -67,23 +67,23 @@ pub(crate) fn promotion_awaits_reload(cfg: &GlobalConfig) -> bool {
 }
 
 impl Diagnostics {
-    /// Why its PostgreSQL should not be restarted.
+    /// Returns a finding that makes a restart of the member's PostgreSQL unsafe.
     pub(crate) fn restart_obstacle(&self) -> Option<&Finding> {
         self.first_of(&[START, RELOAD, RECOVERY, REJECTED])
     }
 
-    /// Why its agent should not be replaced by one that reads the file again.
+    /// Returns a finding that makes an upgrade of the member's agent unsafe. A new agent reads the configuration file again.
     pub(crate) fn upgrade_obstacle(&self) -> Option<&Finding> {
         self.restart_obstacle().or_else(|| self.first_of(&[OWN_FILE]))
     }
 
-    /// Why its trial start has no result.
+    /// Returns the reason why the preflight did not test whether PostgreSQL would start.
     pub(crate) fn untried_start(&self) -> Option<&str> {
         let skipped = self.findings.iter().find(|finding| finding.code == SKIPPED && finding.cause.contains("would start"));
         skipped.map(|finding| finding.cause.as_str()).or(self.uncatalogued.is_none().then_some("its agent is too old for a preflight"))
     }
 
-    /// Why it could not take over.
+    /// Returns a finding that would prevent the member's promotion.
     pub(crate) fn promotion_obstacle(&self, awaits_reload: bool) -> Option<&Finding> {
         self.first_of(&[RECOVERY, PROMOTION]).or_else(|| self.first_of(&[RELOAD]).filter(|_| awaits_reload))
     }

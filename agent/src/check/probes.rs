@@ -31,16 +31,16 @@ use crate::format::status_json::Status;
 use crate::volumes::member_file;
 
 /// The timeout of all probes, which run concurrently.
-const LIMIT: Duration = Duration::from_millis(2500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long monitoring reuses an [`Inspection`].
-const INSPECTION_AGE: Duration = Duration::from_secs(10 * 60);
+const MAX_INSPECTION_AGE: Duration = Duration::from_secs(10 * 60);
 
-/// How much work a diagnosis may cause.
+/// Which probes a diagnosis runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// It runs every probe.
+    /// Runs every probe.
     Full,
-    /// It reuses the recent results of the expensive probes.
+    /// Reuses the recent results of the expensive probes.
     Monitoring,
 }
 
@@ -48,15 +48,15 @@ pub(crate) enum Depth {
 #[derive(Clone, Debug)]
 struct Inspection {
     began: Instant,
-    subject: Subject,
+    key: InspectionKey,
     preflight: Preflight,
     own_file: Option<Finding>,
     alarms: Vec<String>,
 }
 
-/// What was inspected. A change makes the results obsolete.
+/// The settings, state and role that an inspection applies to. A change of any of them makes its results obsolete.
 #[derive(Clone, Debug, PartialEq)]
-struct Subject {
+struct InspectionKey {
     settings: PostgresSettings,
     state: ServerState,
     role: Role,
@@ -69,9 +69,9 @@ pub(crate) struct LastInspection(Mutex<Option<Inspection>>);
 impl LastInspection {
     async fn reuse_or_run(&self, depth: Depth, handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Inspection {
         let server = handle.postgres().local();
-        let subject = Subject { settings: handle.snapshot().settings.postgresql.clone(), state: server.state, role: server.role };
+        let key = InspectionKey { settings: handle.snapshot().settings.postgresql.clone(), state: server.state, role: server.role };
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let current = last.filter(|last| last.subject == subject && last.began.elapsed() < INSPECTION_AGE);
+        let current = last.filter(|last| last.key == key && last.began.elapsed() < MAX_INSPECTION_AGE);
         if let Some(current) = current.filter(|_| depth == Depth::Monitoring) {
             return current;
         }
@@ -83,13 +83,13 @@ impl LastInspection {
         );
         let own_file = own_file.unwrap_or_else(|_| Some(preflight::skipped("its agent's file, which took too long")));
         // A store that does not respond has its own finding.
-        let inspection = Inspection { began, subject, preflight, own_file, alarms: alarms.unwrap_or_default() };
+        let inspection = Inspection { began, key, preflight, own_file, alarms: alarms.unwrap_or_default() };
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(inspection.clone());
         inspection
     }
 }
 
-/// Runs the probes and judges them.
+/// Runs the probes and evaluates their results.
 #[expect(clippy::too_many_arguments, reason = "each is another part of the agent")]
 pub(crate) async fn diagnose(
     handle: &EngineHandle,
@@ -101,7 +101,7 @@ pub(crate) async fn diagnose(
     in_use: &InUse,
     depth: Depth,
 ) -> Diagnostics {
-    let (deadline, snapshot) = (Deadline::after(LIMIT), handle.snapshot());
+    let (deadline, snapshot) = (Deadline::after(PROBE_TIMEOUT), handle.snapshot());
     let settings = &snapshot.settings;
     let mut others = handle.known_members();
     others.retain(|member| member.name != handle.me);
@@ -109,17 +109,17 @@ pub(crate) async fn diagnose(
     let view = handle.last_view().unwrap_or_default();
     let local = source.local();
     let read_certificates = || in_use.read(Files::of_agent(&local, &settings.postgresql), &settings.postgresql.listen);
-    let ((diagnosis, untried), mut certificates, inspection, hosts, peer_faults, can_rewind, (voters, raft_problem), volumes) = tokio::join!(
+    let ((diagnosis, login_findings), mut certificates, inspection, hosts, peer_faults, can_rewind, (voters, raft_problem), volumes) = tokio::join!(
         try_logins(handle, peers, &view, deadline),
         read_certificates(),
         last_inspection.reuse_or_run(depth, handle, source, deadline),
         hosts_of(&view, deadline),
-        join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
+        join_all(others.iter().map(|peer| probe_peer(peers, peer, settings.global.failsafe_mode, deadline))),
         deadline.bound("pg_rewind's prerequisites", handle.postgres().can_rewind()),
         voters(raft, deadline),
         deadline.bound("the member file", volumes::check(&local, member_file::shows_live_cluster(&view))),
     );
-    let Inspection { preflight: flight, own_file, alarms, .. } = inspection;
+    let Inspection { preflight: preflight_result, own_file, alarms, .. } = inspection;
     let volumes::Protection { membership, finding: unguarded } = volumes.unwrap_or_default();
     if diagnosis.query_error.is_none() && in_use.set_server_file(diagnosis.certificate.as_deref()) {
         certificates = read_certificates().await;
@@ -140,7 +140,7 @@ pub(crate) async fn diagnose(
         overrides: dynamic.map(|dynamic| local.overrides(dynamic)).unwrap_or_default(),
         now: now.as_second(),
     };
-    let all = [node::findings(&node), preflight::findings(&flight, node.is_leader), untried].concat();
+    let all = [node::findings(&node), preflight::findings(&preflight_result, node.is_leader), login_findings].concat();
     let findings = all.into_iter().chain(own_file).chain(unguarded).map(|finding| finding.on(handle.me.as_str())).collect();
     Diagnostics {
         name: handle.me.to_string(),
@@ -150,24 +150,24 @@ pub(crate) async fn diagnose(
         raft: voters,
         leads,
         routers: routers.heard(),
-        offer: flight.service.map(|service| service::offer(&service, &hosts, &wal)),
-        uncatalogued: Some(flight.uncatalogued),
+        offer: preflight_result.service.map(|service| service::offer(&service, &hosts, &wal)),
+        uncatalogued: Some(preflight_result.uncatalogued),
         last_backup: None,
         is_delaying_replay: node.diagnosis.is_delaying_replay,
         log_timezone: node.diagnosis.log_timezone,
     }
 }
 
-/// Adds what the agent's `operator` knows about backups to the diagnostics that `diagnosis` returns. Monitoring causes no reading of the
-/// repository, because each one lists the whole archive.
+/// Adds the backup status from the agent's `operator` to the diagnostics that `diagnosis` returns. Monitoring does not trigger a read of
+/// the repository, because each read lists the whole archive.
 pub(crate) async fn with_backups(
     diagnosis: impl Future<Output = Diagnostics>,
     handle: &EngineHandle,
     operator: &Operator,
     depth: Depth,
 ) -> Diagnostics {
-    let reading = async { depth == Depth::Full && operator.refresh_repository(LIMIT).await };
-    let (mut diagnostics, is_current) = tokio::join!(diagnosis, reading);
+    let refresh = async { depth == Depth::Full && operator.refresh_repository(PROBE_TIMEOUT).await };
+    let (mut diagnostics, is_current) = tokio::join!(diagnosis, refresh);
     let status = operator.backup_status();
     let snapshot = handle.snapshot();
     let scope = &snapshot.settings.scope;
@@ -181,9 +181,9 @@ pub(crate) async fn with_backups(
         own.extend(repository::of_node(&status, is_current));
     }
     if handle.primary_lease().is_some() {
-        let knows_gap = diagnostics.findings.iter().any(|finding| finding.code == ARCHIVE_GAP);
+        let has_gap_finding = diagnostics.findings.iter().any(|finding| finding.code == ARCHIVE_GAP);
         let of_repository =
-            repository::of_primary(&status, scope).into_iter().filter(|finding| !(knows_gap && finding.code == ARCHIVE_GAP));
+            repository::of_primary(&status, scope).into_iter().filter(|finding| !(has_gap_finding && finding.code == ARCHIVE_GAP));
         diagnostics.findings.extend(backups::of_primary(&status, scope).into_iter().chain(of_repository));
     } else if !snapshot.settings.tags.nofailover() && !is_standby_cluster {
         own.extend(backups::of_candidate(&status));
@@ -193,11 +193,12 @@ pub(crate) async fn with_backups(
     Diagnostics { last_backup: status.backups.last_success, ..diagnostics }
 }
 
-/// Diagnoses the node, with logins to those neighbours that have WAL senders to spare. The findings are about the others.
+/// Diagnoses the node, including logins to the neighbours that have spare WAL senders. Also returns findings about the members that it
+/// did not log in to.
 async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView, deadline: Deadline) -> (Diagnosis, Vec<Finding>) {
     let (neighbours, mut polled) = (logins::neighbours(view, &handle.me), handle.known_members());
     polled.retain(|peer| neighbours.iter().any(|member| member.name == peer.name));
-    let statuses = survey::statuses(&polled, async |url: String| peers.request(Method::GET, &url, LIMIT / 3).await).await;
+    let statuses = survey::statuses(&polled, async |url: String| peers.request(Method::GET, &url, PROBE_TIMEOUT / 3).await).await;
     let limit = handle.snapshot().settings.postgresql.parameters.get("max_wal_senders").and_then(|limit| limit.parse().ok());
     let (mut chosen, mut findings) = (Vec::new(), Vec::new());
     for (index, name) in neighbours.iter().map(|member| &member.name).enumerate() {
@@ -216,7 +217,7 @@ async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView
     (handle.diagnose_towards(&chosen, deadline).await, findings)
 }
 
-/// The names and IP addresses of the members' servers.
+/// Returns the host names and IP addresses of the members' servers.
 async fn hosts_of(view: &ClusterView, deadline: Deadline) -> BTreeSet<String> {
     let names: Vec<String> =
         view.members.iter().filter_map(|member| Some(ConnUrl::parse(member.record.conn_url.as_deref()?)?.host)).collect();
@@ -224,11 +225,11 @@ async fn hosts_of(view: &ClusterView, deadline: Deadline) -> BTreeSet<String> {
     resolved.into_iter().flatten().flatten().flatten().map(|address| address.ip().to_string()).chain(names).collect()
 }
 
-/// Whether voters of the embedded store are down, and the rest have no majority without this node. The links to agents that were just
-/// upgraded may still be in their reconnect backoff, so a voter counts as down only after a while.
+/// Whether some voters of the embedded store are down, and the rest have no majority without this node. The connections to agents that
+/// were just upgraded may still be in their reconnect backoff, so a voter counts as down only after 5 seconds.
 pub(crate) async fn is_needed_for_majority(raft: Option<&RaftNode>) -> bool {
     let reconnected_by = Deadline::after(Duration::from_secs(5));
-    while voters(raft, Deadline::after(LIMIT)).await.0.is_some_and(|it| !it.unreachable.is_empty() && !it.survive(it.votes)) {
+    while voters(raft, Deadline::after(PROBE_TIMEOUT)).await.0.is_some_and(|it| !it.unreachable.is_empty() && !it.survive(it.votes)) {
         if reconnected_by.has_passed() {
             return true;
         }
@@ -237,30 +238,30 @@ pub(crate) async fn is_needed_for_majority(raft: Option<&RaftNode>) -> bool {
     false
 }
 
-/// Calls `peer` as an election would, and as a leader in failsafe mode would.
-async fn call(peers: &HttpPeers, peer: &PeerTarget, failsafe: bool, deadline: Deadline) -> Option<(String, PeerFault)> {
+/// Sends `peer` the status request of an election and, with `failsafe`, the request of a leader in failsafe mode. Returns the fault.
+async fn probe_peer(peers: &HttpPeers, peer: &PeerTarget, failsafe: bool, deadline: Deadline) -> Option<(String, PeerFault)> {
     let name = peer.name.to_string();
     if let Err(error) = peers.request(Method::GET, &peer.api_url, deadline.remaining()).await {
         return Some((name, PeerFault::Unreachable(error)));
     }
-    // The access rules apply first. A request without a body is then rejected, and has no effect.
+    // The peer checks its access rules first. It then rejects a request without a body, so this request has no effect.
     let url = endpoint_url(&peer.api_url, "failsafe").filter(|_| failsafe)?;
     let (status, text) = peers.request(Method::POST, &url, deadline.remaining()).await.ok()?;
     matches!(status, 401 | 403).then(|| (name, PeerFault::Denied(format!("{status} {text}"))))
 }
 
-/// The voters that this agent's Raft node sees, and the problem of its storage.
+/// Returns the voters that this agent's Raft node sees, and the node's storage error if it has one.
 #[cfg(feature = "raft")]
 async fn voters(raft: Option<&RaftNode>, deadline: Deadline) -> (Option<Voters>, Option<String>) {
     use dcs_raft::status::{NodeRole, PeerStatus};
 
-    /// A leader hears from each follower several times a second.
-    const SILENCE_MS: u64 = 5000;
+    /// A follower counts as unreachable after this long without contact. It normally responds to the leader several times a second.
+    const CONTACT_TIMEOUT_MS: u64 = 5000;
 
     let Some(node) = raft else { return (None, None) };
     let Ok(status) = node.status(deadline).await else { return (None, None) };
     let (leads, votes) = (status.role == NodeRole::Leader, !matches!(status.role, NodeRole::Learner | NodeRole::Removed));
-    let responds = |peer: &PeerStatus| peer.connected && (!leads || peer.last_contact_ms.is_some_and(|ago| ago < SILENCE_MS));
+    let responds = |peer: &PeerStatus| peer.connected && (!leads || peer.last_contact_ms.is_some_and(|ago| ago < CONTACT_TIMEOUT_MS));
     let peers = || status.peers.iter().filter(|peer| peer.voter);
     let unreachable = peers().filter(|peer| !responds(peer)).map(|peer| peer.address.clone()).collect();
     let others = peers().filter(|peer| responds(peer)).map(|peer| peer.address.clone());

@@ -1,4 +1,4 @@
-//! Judges what a node has read in the backup repository. Pure.
+//! Evaluates a node's report on the backup repository. Does no I/O.
 
 use ha_engine::operation::{BackupState, BackupStatus, Expiry, RepositoryReport};
 
@@ -11,7 +11,7 @@ const REPOSITORY: &str = "backup.repository";
 const RETENTION: &str = "backup.retention";
 const TIMELINE: &str = "backup.timeline";
 
-/// What any node reports about itself. Only a reading that `is_current` must have the last backup.
+/// Returns the findings that every node reports about itself. The repository report must list the last backup only if it `is_current`.
 pub(super) fn of_node(status: &BackupStatus, is_current: bool) -> Vec<Finding> {
     let fix = "check this node's mount, keys and network, and compare its `quorate.backup` with that of the other nodes";
     let mut found = Vec::new();
@@ -31,7 +31,7 @@ pub(super) fn of_node(status: &BackupStatus, is_current: bool) -> Vec<Finding> {
     found
 }
 
-/// What the primary reports for the whole cluster.
+/// Returns the repository findings that the primary reports for the whole cluster.
 pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(error) = status.backups.rehearsal.as_ref().and_then(|rehearsal| rehearsal.error.as_ref()) {
@@ -68,10 +68,10 @@ fn damage(status: &BackupStatus, report: &RepositoryReport, scope: &str) -> Opti
     match newest.state {
         BackupState::PageErrors => {
             let last = status.backups.last_success.as_ref().filter(|last| last.label.as_ref() == Some(label));
-            let place = last.and_then(|last| last.damage.as_ref()).map(|damage| format!(": {damage}")).unwrap_or_default();
+            let details = last.and_then(|last| last.damage.as_ref()).map(|damage| format!(": {damage}")).unwrap_or_default();
             let member = last.map_or("the primary", |last| last.member.as_str());
             let fix = format!("switch over to a standby that can read those files, reinitialize {member} and take a backup; or restore");
-            Some(Critical.finding(DAMAGED, format!("the backup {label} has found damaged pages in the database{place}"), fix))
+            Some(Critical.finding(DAMAGED, format!("the backup {label} has found damaged pages in the database{details}"), fix))
         }
         BackupState::Damaged => Some(Critical.finding(DAMAGED, format!("the files of the backup {label} are damaged"), replace)),
         BackupState::LacksWal => Some(Critical.finding(DAMAGED, format!("the archive lacks the WAL of the backup {label}"), replace)),
@@ -128,8 +128,9 @@ mod tests {
         })
     }
 
+    /// A healthy repository yields no finding.
     #[test]
-    fn each_problem_has_one_finding_and_a_sound_repository_none() {
+    fn each_repository_problem_yields_exactly_one_finding() {
         let expiry = |more: Value| json!({"backups": [backup("last", "ok")], "expiry": more});
         for (report, expected) in [
             (expiry(json!({"days": 7, "outdated": ["old"]})), None),
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_current_reading_must_have_the_last_backup() {
+    fn missing_last_backup_is_ignored_in_stale_report() {
         let stale = status(&json!({"backups": [backup("old", "ok")]}));
         assert_eq!((of_node(&stale, false).len(), of_node(&stale, true).len()), (0, 1));
         assert!(of_node(&status(&json!({"backups": [backup("last", "ok")]})), true).is_empty());

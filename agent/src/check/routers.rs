@@ -1,4 +1,4 @@
-//! What the routers have told an agent, and the findings about it.
+//! Records the reports that routers send to an agent, and derives findings from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -14,37 +14,37 @@ use super::finding::Severity::{Critical, Info, Warning};
 use super::finding::{Diagnostics, Finding, HeardRouter};
 use crate::format::router_json::{Call, server_name};
 
-/// How long a router that vanished without unregistering is reported.
-const MEMORY: Duration = Duration::from_secs(30 * 60);
-/// The most routers that are remembered, and the most bytes of JSON for each.
+/// How long the agent reports a router that has disappeared without unregistering.
+const RETENTION: Duration = Duration::from_secs(30 * 60);
+/// The maximum number of recorded routers, and the maximum size of each router's state in bytes of JSON.
 const MAX_ROUTERS: usize = 512;
-const MAX_STATE: usize = 64 << 10;
-/// A longer `server_login_retry` prolongs a failover noticeably.
-const LONGEST_LOGIN_RETRY: u64 = 3;
+const MAX_STATE_BYTES: usize = 64 << 10;
+/// The largest `server_login_retry` without a finding, in seconds. A larger one prolongs a failover noticeably.
+const MAX_LOGIN_RETRY_SECONDS: u64 = 3;
 
-/// Where one PgBouncer sends its clients, as its console shows.
+/// The servers to which one PgBouncer sends its clients, according to its admin console.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Route {
-    /// The router, as `HOST/ID:FILE`.
+    /// The router's name, as `HOST/ID:FILE`.
     pub name: String,
-    /// The members that get the writes. A server that is no member is listed by its address.
+    /// The members that receive the writes. A server that is not a member is listed by its address.
     pub writes: Vec<String>,
-    /// The same for the reads.
+    /// The members that receive the reads, in the same form.
     pub reads: Vec<String>,
 }
 
-/// The last call of each router.
+/// The last request from each router.
 #[derive(Debug, Default)]
 pub(crate) struct RouterLog(Mutex<BTreeMap<String, (Instant, HeardRouter)>>);
 
 impl RouterLog {
     pub(crate) fn record(&self, call: &Call) {
-        let state = call.state.clone().filter(|state| serde_json::to_vec(state).is_ok_and(|text| text.len() <= MAX_STATE));
+        let state = call.state.clone().filter(|state| serde_json::to_vec(state).is_ok_and(|text| text.len() <= MAX_STATE_BYTES));
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A reboot changes a router's name.
-        let place = without_id(&call.name);
-        calls.retain(|name, (at, _)| *name != call.name && at.elapsed() < MEMORY && (is_live(*at) || without_id(name) != place));
+        // A reboot changes the ID in a router's name, so also remove a dead entry with the same host and file.
+        let host_and_file = without_id(&call.name);
+        calls.retain(|name, (at, _)| *name != call.name && at.elapsed() < RETENTION && (is_live(*at) || without_id(name) != host_and_file));
         if !call.leaving && calls.len() < MAX_ROUTERS {
             calls.insert(call.name.clone(), (Instant::now(), HeardRouter { name: call.name.clone(), is_live: true, state }));
         }
@@ -52,7 +52,7 @@ impl RouterLog {
 
     pub(super) fn heard(&self) -> Vec<HeardRouter> {
         let calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let recent = calls.values().filter(|(at, _)| at.elapsed() < MEMORY);
+        let recent = calls.values().filter(|(at, _)| at.elapsed() < RETENTION);
         recent.map(|(at, router)| HeardRouter { is_live: is_live(*at), ..router.clone() }).collect()
     }
 }
@@ -65,13 +65,13 @@ fn without_id(name: &str) -> (&str, &str) {
     (name.split('/').next().unwrap_or_default(), name.split_once(':').unwrap_or_default().1)
 }
 
-/// The routes of all routers that any member knows. The leader's account counts most.
+/// Returns the routes of all routers that any member knows, and adds their findings. Prefers a live report, and then the leader's.
 pub(super) fn assess(view: &ClusterView, nodes: &[Diagnostics], findings: &mut Vec<Finding>) -> Vec<Route> {
-    let mut accounts: Vec<_> = nodes.iter().flat_map(|node| node.routers.iter().map(move |router| (node, router))).collect();
-    accounts.sort_by_key(|(node, router)| (&router.name, !router.is_live, !node.leads));
-    accounts.dedup_by_key(|(_, router)| &router.name);
+    let mut reports: Vec<_> = nodes.iter().flat_map(|node| node.routers.iter().map(move |router| (node, router))).collect();
+    reports.sort_by_key(|(node, router)| (&router.name, !router.is_live, !node.leads));
+    reports.dedup_by_key(|(_, router)| &router.name);
     let mut routes = Vec::new();
-    for (node, HeardRouter { name, is_live, state }) in accounts {
+    for (node, HeardRouter { name, is_live, state }) in reports {
         let about = |text: &str| format!("the router {name} {text}");
         if !is_live {
             let fix = "start it; if you removed it, this finding ends after 30 minutes";
@@ -94,7 +94,7 @@ pub(super) fn assess(view: &ClusterView, nodes: &[Diagnostics], findings: &mut V
             let cause = about(&format!("cannot drain {}: in session mode, a planned stop disconnects the clients", state.in_session_mode));
             findings.push(Warning.finding("router.session_mode", cause, "set `pool_mode = transaction` in PgBouncer"));
         }
-        if state.login_retry_seconds > LONGEST_LOGIN_RETRY {
+        if state.login_retry_seconds > MAX_LOGIN_RETRY_SECONDS {
             let cause = about(&format!("has a PgBouncer that rejects clients for up to {} s after a failover", state.login_retry_seconds));
             findings.push(Warning.finding("router.login_retry", cause, "set `server_login_retry = 1` in PgBouncer"));
         }

@@ -1,4 +1,4 @@
-//! Compares what a standby would offer its clients with what the leader does. Pure.
+//! Compares the service that a standby would give its clients with that of the leader. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,8 @@ use ha_engine::ports::{HbaRule, Service, WalStatus};
 use super::finding::Severity::{Info, Warning};
 use super::finding::{Finding, Offer, RuleDigest};
 
-/// What a node publishes of `service`. Members may list each other, so their `hosts` count as one. Permanent slots have other findings.
+/// Returns the part of `service` that a node publishes. The members' rules may list each other, so the digests omit the members' `hosts`.
+/// Permanent slots are left out, because they have their own findings.
 pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus) -> Offer {
     let text =
         |rule: &HbaRule| rule.host.iter().filter(|host| hosts.contains(*host)).fold(rule.text.clone(), |text, host| text.replace(host, ""));
@@ -57,22 +58,24 @@ pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
     access.into_iter().chain(collation(leader, standby)).chain(format).chain(features).chain(slots).collect()
 }
 
-/// This also affects a standby that never leads, because it searches the leader's indexes.
+/// Returns a finding if a collation's version differs. That also affects a standby that never leads, because it uses the leader's indexes.
 pub(super) fn collation(leader: &Offer, standby: &Offer) -> Option<Finding> {
-    leader.collations.iter().find_map(|(name, theirs)| {
-        let own = standby.collations.get(name).filter(|own| *own != theirs)?;
-        let cause = format!("it has version {own} of a collation ({name}) and the leader {theirs}, so its indexes may give wrong results");
+    leader.collations.iter().find_map(|(name, leader_version)| {
+        let own = standby.collations.get(name).filter(|own| *own != leader_version)?;
+        let cause =
+            format!("it has version {own} of a collation ({name}) and the leader {leader_version}, so its indexes may give wrong results");
         Some(Warning.finding("collation.differs", cause, "install the leader's C library and ICU, or reindex after a switchover"))
     })
 }
 
-/// The first match decides a login, so the order counts. The login probes test the rules for replication.
+/// Compares two lists of `pg_hba.conf` rules. The first matching rule decides a login, so the order matters. A missing replication rule
+/// is only a note, because the login probes test those rules.
 fn hba(leader: &[RuleDigest], standby: &[RuleDigest]) -> Option<Finding> {
     let mut rest = standby.iter();
-    let lacking = leader.iter().find(|rule| !rule.is_for_replication && !rest.any(|own| own.checksum == rule.checksum));
+    let missing = leader.iter().find(|rule| !rule.is_for_replication && !rest.any(|own| own.checksum == rule.checksum));
     let is_among = |rule: &RuleDigest, rules: &[RuleDigest]| rules.iter().any(|other| other.checksum == rule.checksum);
     let extra = standby.iter().filter(|rule| !is_among(rule, leader)).min_by_key(|rule| !rule.rejects);
-    let (severity, cause) = match (lacking, extra) {
+    let (severity, cause) = match (missing, extra) {
         (Some(rule), _) => (Warning, format!("line {} of the leader's pg_hba.conf is missing from its own, or out of order", rule.line)),
         (None, Some(rule)) => {
             (if rule.rejects { Warning } else { Info }, format!("the leader lacks line {} of its pg_hba.conf", rule.line))
@@ -89,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_differences_that_can_lock_a_client_out_are_warnings() {
+    fn hba_difference_warns_only_if_it_can_lock_out_clients() {
         let rule =
             |letter: char| RuleDigest { line: 1, checksum: letter.into(), is_for_replication: letter == 'r', rejects: letter == 'x' };
         let rules = |letters: &str| letters.chars().map(rule).collect::<Vec<_>>();
@@ -100,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn identical_files_never_differ() {
+    fn identical_hba_files_match_despite_different_digests() {
         let with = |checksum, file| {
             let rule = RuleDigest { line: 1, checksum, is_for_replication: false, rejects: false };
             Offer { hba: Some(vec![rule]), hba_checksum: Some(file), ..Offer::default() }
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_collation_differs_only_if_both_members_report_it() {
+    fn collation_differs_only_if_both_members_report_it() {
         let with = |version: &str| Offer { collations: [("en_US".to_owned(), version.to_owned())].into(), ..Offer::default() };
         for (standby, count) in [(with("2.28"), 0), (Offer::default(), 0), (with("2.17"), 1)] {
             assert_eq!(differences(&with("2.28"), &standby).len(), count, "{standby:?}");

@@ -1,4 +1,4 @@
-//! The thresholds and the cases that no supported server can produce. The scenarios cause the other findings on real clusters.
+//! Tests the thresholds, and the cases that no supported server can produce. The scenarios cover the other findings on real clusters.
 
 use std::cell::RefCell;
 use std::future::{pending, ready};
@@ -17,7 +17,7 @@ use crate::certificates::Certificate;
 use crate::ctl::testing::{DEMO, view};
 
 #[test]
-fn a_disk_is_low_below_a_tenth_of_its_usable_space() {
+fn disk_is_low_below_ten_percent_available() {
     for (used, available, expected) in
         [(90, 10, None), (91, 9, Some(Warning)), (98, 2, Some(Critical)), (0, 0, None), (u64::MAX, u64::MAX, None)]
     {
@@ -26,7 +26,7 @@ fn a_disk_is_low_below_a_tenth_of_its_usable_space() {
 }
 
 #[test]
-fn a_certificate_gets_notice_by_its_lifetime() {
+fn expiry_warning_period_depends_on_certificate_lifetime() {
     const HOUR: i64 = 3600;
     let cases = [(24, 7, None), (24, 5, Some(Warning)), (8760, 721, None), (8760, 719, Some(Warning)), (8760, 0, Some(Critical))];
     for (lifetime, left, expected) in cases {
@@ -36,7 +36,7 @@ fn a_certificate_gets_notice_by_its_lifetime() {
 }
 
 #[test]
-fn certificate_in_use_counts_until_the_new_file_is_loaded() {
+fn old_certificate_is_checked_until_new_file_is_loaded() {
     for (in_use, now, expected) in [
         (None, 200, None),
         (Some(0..100), 10, Some(("certificate.unloaded", Warning))),
@@ -48,8 +48,9 @@ fn certificate_in_use_counts_until_the_new_file_is_loaded() {
     }
 }
 
+/// Patroni sends no diagnostics, so its members are evaluated from their status alone.
 #[tokio::test(start_paused = true)]
-async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings() {
+async fn patroni_members_and_bad_responses_yield_findings() {
     let get = async |url: String| match url.split('/').nth(2) {
         Some("pg0:8008") => Ok((200, json!({"state": "running", "role": "primary", "xlog": {"location": 67_171_424}}).to_string())),
         Some("pg1:8008") => {
@@ -83,7 +84,7 @@ async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings(
 }
 
 #[tokio::test(start_paused = true)]
-async fn known_members_are_probed_while_the_store_is_read() {
+async fn known_members_are_probed_during_store_read() {
     // The local agent has not seen pg2 yet, and remembers a member that no longer responds.
     let mut known = targets(&view(&DEMO));
     known.retain(|member| member.name != "pg2");
@@ -113,8 +114,9 @@ async fn known_members_are_probed_while_the_store_is_read() {
     assert_eq!(requests, expected);
 }
 
+/// The store responds while the request for the known members is still initializing the shared HTTP client.
 #[tokio::test(start_paused = true)]
-async fn an_unfinished_request_for_the_known_members_delays_nothing() {
+async fn unfinished_member_lookup_does_not_block_survey() {
     let client = tokio::sync::OnceCell::new();
     let connect = async || *client.get_or_init(|| sleep(Duration::from_millis(200))).await;
     let known = async {
@@ -134,7 +136,7 @@ async fn an_unfinished_request_for_the_known_members_delays_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leader_explains_why_a_standby_is_not_synchronous() {
+async fn finding_includes_leaders_sync_exclusion_reason() {
     let mut view = view(&[&DEMO[..], &[("config", r#"{"synchronous_mode":true}"#), ("sync", r#"{"leader":"pg0"}"#)]].concat());
     view.members[0].record.other.insert("sync_excluded".to_owned(), json!({"pg1": "name_in_use"}));
     let status = json!({"state": "running", "role": "replica", "xlog": {"received_location": 67_171_424}});
@@ -145,7 +147,7 @@ async fn the_leader_explains_why_a_standby_is_not_synchronous() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expired_certificate_replaces_the_advice_to_restore_the_store() {
+async fn expired_certificate_changes_fix_for_unreachable_store() {
     let expired = certificate(&Certificate { path: "admin.crt".into(), validity: Ok(0..1), in_use: None }, "demo", 2);
     for (error, own, is_renewal) in [
         ("TLS failed: invalid peer certificate: certificate expired: verification time 2 (UNIX)", None, true),
@@ -163,7 +165,7 @@ async fn an_expired_certificate_replaces_the_advice_to_restore_the_store() {
 
 #[cfg(feature = "raft")]
 #[tokio::test(start_paused = true)]
-async fn full_disks_replace_the_advice_to_restore_the_store() {
+async fn full_disk_changes_fix_for_unreachable_store() {
     for (error, is_full) in [(Some("No space left on device (os error 28)"), true), (Some("I/O error (os error 5)"), false), (None, false)]
     {
         let survey = Survey::take("demo", ready(Err("no majority".to_owned())), ready(Vec::new()), async |_| pending().await).await;
@@ -176,9 +178,9 @@ async fn full_disks_replace_the_advice_to_restore_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn takeover_time_is_promised_only_without_a_replay_backlog() {
+async fn takeover_time_is_reported_only_without_replay_backlog() {
     const END: u64 = 67_171_424;
-    // The member that is 500 kB behind at first, and how many bytes it replays in a millisecond. pg1 has received the most WAL.
+    // Each row names the member that starts 500 kB behind, and the bytes that it replays per millisecond. pg1 has received the most WAL.
     for (slow, speed, expected) in [("pg1", 10, None), ("pg1", 2000, Some(30)), ("pg2", 0, Some(30))] {
         let began = Instant::now();
         let get = async |url: String| {
@@ -197,7 +199,8 @@ async fn takeover_time_is_promised_only_without_a_replay_backlog() {
     }
 }
 
-/// The tolerance and the fix of its note, for `nodes` members on hosts of their own. `sync` has the listed standbys and the quorum.
+/// Returns the number of tolerated host losses and the fix of `tolerance.data`, for `nodes` members on separate hosts. `sync` holds the
+/// standbys and the quorum of `/sync`.
 async fn tolerance(nodes: usize, voters: &[usize], config: &str, sync: (&str, u64), down: &str) -> (usize, Option<String>) {
     let member = |number: usize| {
         let record = json!({"conn_url": format!("postgres://h{number}:5432/"), "api_url": format!("http://n{number}/patroni"), "site": if number < 2 { "east" } else { "west" }});
@@ -224,7 +227,7 @@ async fn tolerance(nodes: usize, voters: &[usize], config: &str, sync: (&str, u6
 }
 
 #[tokio::test(start_paused = true)]
-async fn tolerated_losses_follow_the_store_and_the_data() {
+async fn tolerance_is_limited_by_both_store_and_standbys() {
     const ON: &str = r#"{"synchronous_mode": true}"#;
     const STRICT: &str = r#"{"synchronous_mode": true, "synchronous_mode_strict": true}"#;
     const SITES: &str = r#"{"synchronous_mode": true, "synchronous_mode_strict": true, "quorate": {"sync_second_site": true}}"#;
@@ -232,10 +235,10 @@ async fn tolerated_losses_follow_the_store_and_the_data() {
     const TWO: &str = r#"{"synchronous_mode": "quorum", "synchronous_node_count": 2}"#;
     const RAISE: Option<&str> = Some("quoratectl edit-config demo -s synchronous_mode=quorum -s synchronous_node_count=2");
     let (three, five, all) = (&[0, 1, 2][..], &[0, 1, 2, 3, 4][..], "n1,n2,n3,n4");
-    for (what, nodes, voters, config, sync, down, expected, fix) in [
+    for (case, nodes, voters, config, sync, down, expected, fix) in [
         ("three nodes", 3, three, ONE, ("n1,n2", 1), "", 1, None),
         ("a voter in /sync is down", 3, three, ONE, ("n1,n2", 1), "n2", 0, None),
-        ("it has left /sync", 3, three, ONE, ("n1", 0), "n2", 1, None),
+        ("the voter that is down has left /sync", 3, three, ONE, ("n1", 0), "n2", 1, None),
         ("five nodes", 5, five, TWO, (all, 2), "", 2, None),
         ("five nodes at count 1", 5, five, ONE, (all, 3), "", 1, RAISE),
         ("five nodes in mode on", 5, five, ON, ("n1", 0), "", 1, RAISE),
@@ -250,7 +253,7 @@ async fn tolerated_losses_follow_the_store_and_the_data() {
         ("maintenance mode", 3, &[], r#"{"pause": true}"#, ("", 0), "", 0, None),
     ] {
         let (hosts, note) = tolerance(nodes, voters, config, sync, down).await;
-        assert_eq!((hosts, note.is_some()), (expected, fix.is_some()), "{what}: {note:?}");
-        assert!(note.as_ref().zip(fix).is_none_or(|(note, fix)| note.contains(fix)), "{what}: {note:?}");
+        assert_eq!((hosts, note.is_some()), (expected, fix.is_some()), "{case}: {note:?}");
+        assert!(note.as_ref().zip(fix).is_none_or(|(note, fix)| note.contains(fix)), "{case}: {note:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! How many hosts the cluster can lose at once, and still take writes without an operator.
+//! Computes how many hosts the cluster can lose at once and still accept writes without an operator.
 
 use dcs_core::model::{ClusterView, Member};
 use ha_engine::decide::forecast::{Forecast, Prospect};
@@ -16,20 +16,20 @@ use crate::format::status_json::Status;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Tolerance {
-    /// For the whole cluster: the smaller of the other two.
+    /// The host losses that the whole cluster tolerates: the smaller of `data` and `store`.
     pub hosts: usize,
-    /// For a standby to take over, and to commit.
+    /// The host losses after which a standby can still take over and commit.
     pub data: usize,
-    /// For embedded Raft to keep its majority. `None` for an external store.
+    /// The host losses after which embedded Raft still has its majority. `None` for an external store.
     pub store: Option<usize>,
 }
 
 impl Tolerance {
     pub(crate) fn summary(self) -> String {
-        let proviso = if self.store.is_none() && self.hosts > 0 { ", if its store survives that" } else { "" };
+        let condition = if self.store.is_none() && self.hosts > 0 { ", if its store survives that" } else { "" };
         match self.hosts {
             0 => "The cluster can lose 0 hosts: the loss of one can stop the writes.".to_owned(),
-            count => format!("The cluster can lose any {} and still take writes by itself{proviso}.", hosts(count)),
+            count => format!("The cluster can lose any {} and still take writes by itself{condition}.", hosts(count)),
         }
     }
 }
@@ -38,7 +38,7 @@ fn hosts(count: usize) -> String {
     format!("{count} {}", if count == 1 { "host" } else { "hosts" })
 }
 
-/// `None` without a leader.
+/// Returns the tolerance, or `None` without a leader. Adds a finding if the configuration makes the data less tolerant than the store.
 pub(super) fn assess(
     survey: &Survey,
     view: &ClusterView,
@@ -64,7 +64,7 @@ fn of_store(voters: &Voters) -> usize {
     tolerated_losses(hosts, majority).unwrap_or(0)
 }
 
-/// The worst case loses the leader's host first.
+/// Returns the number of host losses after which a standby can still take over and commit. The worst case includes the leader's host.
 fn of_data(survey: &Survey, view: &ClusterView, cfg: &GlobalConfig, election: &Forecast, leader: &Member) -> usize {
     if cfg.pause || election.eligible() == 0 {
         return 0;
@@ -85,18 +85,18 @@ fn of_data(survey: &Survey, view: &ClusterView, cfg: &GlobalConfig, election: &F
         losses = losses.min(tolerated(&votes, quorum.saturating_add(1)));
     }
     if election.synchronous && cfg.synchronous_mode_strict {
-        // The new primary, and a standby for it.
+        // Strict mode needs two standbys: one becomes the primary, and the other its synchronous standby.
         losses = losses.min(tolerated(&|member| !member.record.tags.nosync(), 2));
         if cfg.document.get("quorate").and_then(|section| values::bool_word(section.get("sync_second_site")?)) == Some(true) {
             let nodes = standbys.iter().copied().filter(|member| !member.record.tags.nosync()).chain([leader]);
-            losses = losses.min(keeping_two_sites(&Vec::from_iter(nodes)));
+            losses = losses.min(losses_keeping_two_sites(&Vec::from_iter(nodes)));
         }
     }
     losses
 }
 
-/// How many hosts can fail, so that `nodes` remain in two sites.
-fn keeping_two_sites(nodes: &[&Member]) -> usize {
+/// Returns how many hosts can fail while the remaining `nodes` still span two sites.
+fn losses_keeping_two_sites(nodes: &[&Member]) -> usize {
     let outside = |site: &str| {
         let others = nodes.iter().filter(|node| node.record.site().is_some_and(|other| other != site));
         tolerated_losses(others.map(|node| host(node)), 1).unwrap_or(0)
@@ -104,12 +104,13 @@ fn keeping_two_sites(nodes: &[&Member]) -> usize {
     nodes.iter().filter_map(|node| node.record.site()).map(outside).min().unwrap_or(0)
 }
 
-/// A member without an address counts as a host of its own.
+/// Returns the host of the member's server. A member without an address counts as a separate host.
 fn host(member: &Member) -> String {
     member.record.conn_url.as_deref().and_then(ConnUrl::parse).map_or_else(|| member.name.to_string(), |url| url.host)
 }
 
-/// How the data could tolerate the loss of `wanted` hosts. `None` if only a fault is in the way, which has its own finding.
+/// Returns the change that would let the data tolerate the loss of `wanted` hosts. `None` if the only obstacle is a fault, which has its
+/// own finding.
 fn remedy(scope: &str, view: &ClusterView, cfg: &GlobalConfig, wanted: usize) -> Option<String> {
     let standbys = view.members.len().max(view.status.retain_slots.len()).saturating_sub(1);
     if standbys < wanted {

@@ -1,4 +1,4 @@
-//! Finds out whether a node would notice that its volumes are missing. Changes nothing.
+//! Checks whether a node would detect that its volumes are missing. Changes nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -12,14 +12,14 @@ use crate::volumes::member_file;
 const UNGUARDED: &str = "volume.unguarded";
 const RISK: &str = "if the hosts boot without their volumes, it could start an empty database";
 
-/// What the member file shows, and what is wrong with it.
+/// The membership that the member file records, and the finding about that file.
 #[derive(Debug, Default)]
 pub(super) struct Protection {
     pub(super) membership: Membership,
     pub(super) finding: Option<Finding>,
 }
 
-/// A new node records nothing until it `has_live_cluster`.
+/// Checks the member file. A new node records its membership only once the cluster is live, so no record is expected before that.
 pub(super) async fn check(local: &LocalConfig, has_live_cluster: bool) -> Protection {
     let settings = local.volumes().unwrap_or_default();
     let membership = member_file::membership(&settings).await;
@@ -45,7 +45,7 @@ async fn of_earlier_version(local: &LocalConfig, directories: Vec<PathBuf>) -> O
     tokio::task::spawn_blocking(inspect).await.ok()?
 }
 
-/// For a node from an earlier version of `quorate init`.
+/// Returns the finding for a node that an earlier version of `quorate init` configured without a member file.
 fn without_member_file(configuration: &Path, has_separate_volume: bool) -> Finding {
     let file = quoted(&configuration.with_file_name("node.member").to_string_lossy());
     let fix = format!(
@@ -62,7 +62,7 @@ mod tests {
     use crate::config::Environment;
 
     #[tokio::test]
-    async fn only_generated_nodes_without_a_record_are_reported() {
+    async fn only_generated_nodes_without_member_record_are_reported() {
         let released = include_str!("../../tests/fixtures/init/format-2/patroni.yml");
         let header = released.lines().next().unwrap();
         let directory = tempfile::tempdir().unwrap();

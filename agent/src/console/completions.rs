@@ -29,19 +29,19 @@ pub enum ForTheShell {
 /// An extra section of a manual page: terms and their descriptions.
 #[derive(Clone, Copy, Debug)]
 pub struct Section {
-    /// Its heading, in capitals.
+    /// The heading, in capitals.
     pub heading: &'static str,
     /// Terms and their descriptions.
     pub terms: &'static [(&'static str, &'static str)],
 }
 
-/// The invoked program name: the first argument, or `otherwise`.
-pub fn called(first: Option<&OsString>, otherwise: &str) -> String {
+/// Returns the name under which the program was invoked: the file name in the `first` argument, or `default`.
+pub fn called(first: Option<&OsString>, default: &str) -> String {
     let name = first.and_then(|first| Path::new(first).file_name()).map(|name| name.to_string_lossy().into_owned());
-    name.filter(|name| !name.is_empty()).unwrap_or_else(|| otherwise.to_owned())
+    name.filter(|name| !name.is_empty()).unwrap_or_else(|| default.to_owned())
 }
 
-/// The version string. Under Patroni's program names it includes the compatible Patroni version.
+/// Returns the version string. Under Patroni's program names, it is the compatible Patroni version.
 pub fn version(name: &str) -> &'static str {
     match name {
         "patroni" | "patronictl" => COMPATIBLE_VERSION,
@@ -74,15 +74,15 @@ impl ForTheShell {
 
 /// Removes hidden commands, which completion scripts would otherwise offer.
 fn without_hidden_commands(program: &Command) -> Command {
-    // Help and version are among the arguments already, and what the version is does not matter.
+    // The copied arguments already include `--help` and `--version`. The version string itself is not used.
     let bare = Command::new("program").version("").disable_help_flag(true).disable_version_flag(true).disable_help_subcommand(true);
     bare.args(program.get_arguments().cloned()).subcommands(program.get_subcommands().filter(|command| !command.is_hide_set()).cloned())
 }
 
-/// One page for the program, and one for each of its commands.
+/// Writes one manual page for `command`, and one for each of its visible subcommands.
 fn write_pages(command: &Command, source: &str, sections: &[Section], directory: &Path) -> io::Result<()> {
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        write_pages(below, source, &[], directory)?;
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        write_pages(subcommand, source, &[], directory)?;
     }
     let man = Man::new(command.clone()).source(source).manual("Quorate");
     let mut page = Vec::new();
@@ -90,8 +90,8 @@ fn write_pages(command: &Command, source: &str, sections: &[Section], directory:
     for section in sections {
         let mut text = Roff::new();
         text.control("SH", [section.heading]);
-        for (term, meaning) in section.terms {
-            text.control("TP", []).text([bold(*term)]).text([roman(*meaning)]);
+        for (term, description) in section.terms {
+            text.control("TP", []).text([bold(*term)]).text([roman(*description)]);
         }
         text.to_writer(&mut page)?;
     }

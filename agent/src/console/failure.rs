@@ -2,10 +2,10 @@
 
 use std::io;
 
-/// Why a command failed. [`Failure::exit_status`] and [`Failure::report`] are part of the interface.
+/// The reason why a command failed. [`Failure::exit_status`] and [`Failure::report`] are part of the interface.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// Something is wrong with the request, the cluster or the store; also a declined prompt.
+    /// An error in the request, the cluster or the store, or a declined prompt.
     #[error("{0}")]
     Error(String),
     /// The command line is invalid. The usage line and a hint precede the message.
@@ -15,7 +15,7 @@ pub enum Failure {
         usage: String,
         /// The command to call with `--help`.
         command: String,
-        /// What is wrong.
+        /// The error message.
         message: String,
     },
     /// The command line is empty. Holds the help text.
@@ -24,7 +24,7 @@ pub enum Failure {
     /// End of input or an interrupt.
     #[error("Aborted!")]
     Aborted,
-    /// The errors were already printed, member by member.
+    /// The errors have already been printed for each member, so there is nothing left to report.
     #[error("some members could not be reached")]
     Told,
     /// The output is closed or cannot be written.
@@ -33,12 +33,12 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// An error with this message.
+    /// Creates an error with this message.
     pub fn error(message: impl Into<String>) -> Self {
         Self::Error(message.into())
     }
 
-    /// The exit status of the tool.
+    /// Returns the exit status of the program.
     pub fn exit_status(&self) -> u8 {
         match self {
             Self::Usage { .. } | Self::NothingAsked(_) => 2,
@@ -46,7 +46,7 @@ impl Failure {
         }
     }
 
-    /// The text for standard error, if any.
+    /// Returns the text for standard error, if any.
     pub fn report(&self) -> Option<String> {
         match self {
             Self::Error(message) => Some(format!("Error: {message}\n")),

@@ -13,16 +13,16 @@ use nix::sys::termios;
 
 use super::failure::Failure;
 
-/// Where answers come from.
+/// The source of the user's answers to prompts.
 #[async_trait]
 pub trait Answers: Send {
-    /// The next line without its end; `None` at the end of input.
+    /// Returns the next line without its line ending, or `None` at the end of input.
     async fn line(&mut self) -> io::Result<Option<String>>;
 
-    /// Everything that is left.
+    /// Returns the remaining input.
     async fn rest(&mut self) -> io::Result<String>;
 
-    /// The terminal for reading secrets. Without one they are read like other lines.
+    /// Returns the terminal for reading secrets. Without a terminal, secrets are read like other lines.
     fn terminal(&self) -> Option<File> {
         None
     }
@@ -58,31 +58,31 @@ impl Answers for StandardInput {
 
 /// Disables terminal echo until dropped.
 #[derive(Debug)]
-struct Unseen {
+struct EchoGuard {
     terminal: Arc<File>,
-    before: termios::Termios,
+    original: termios::Termios,
 }
 
-impl Unseen {
-    /// `None` if `terminal` is not a terminal.
-    fn begin(terminal: File) -> Option<Self> {
-        let before = termios::tcgetattr(&terminal).ok()?;
-        let mut silent = before.clone();
-        silent.local_flags.remove(termios::LocalFlags::ECHO);
-        termios::tcsetattr(&terminal, termios::SetArg::TCSAFLUSH, &silent).ok()?;
-        Some(Self { terminal: Arc::new(terminal), before })
+impl EchoGuard {
+    /// Disables echo on `terminal`. Returns `None` if it is not a terminal.
+    fn disable_echo(terminal: File) -> Option<Self> {
+        let original = termios::tcgetattr(&terminal).ok()?;
+        let mut without_echo = original.clone();
+        without_echo.local_flags.remove(termios::LocalFlags::ECHO);
+        termios::tcsetattr(&terminal, termios::SetArg::TCSAFLUSH, &without_echo).ok()?;
+        Some(Self { terminal: Arc::new(terminal), original })
     }
 }
 
-impl Drop for Unseen {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
-        // A closed terminal needs no restoring.
-        let _ = termios::tcsetattr(&*self.terminal, termios::SetArg::TCSANOW, &self.before);
+        // The error is ignored, because a closed terminal does not need to be restored.
+        let _ = termios::tcsetattr(&*self.terminal, termios::SetArg::TCSANOW, &self.original);
     }
 }
 
-/// The next line that is typed at `terminal`.
-async fn typed(terminal: Arc<File>) -> io::Result<Option<String>> {
+/// Reads the next line from `terminal`.
+async fn read_terminal_line(terminal: Arc<File>) -> io::Result<Option<String>> {
     let read = || BufReader::new(terminal).lines().next().transpose();
     tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?
 }
@@ -90,8 +90,8 @@ async fn typed(terminal: Arc<File>) -> io::Result<Option<String>> {
 /// Standard output, and the source of answers to prompts.
 pub struct Console {
     out: Box<dyn Write + Send>,
-    /// Where secrets are asked for, if not on `out`.
-    aside: Option<Box<dyn Write + Send>>,
+    /// The stream for secret prompts and progress lines. `None` sends them to `out`.
+    stderr: Option<Box<dyn Write + Send>>,
     is_terminal: bool,
     answers: Box<dyn Answers>,
     /// Whether a refusal makes the command fail.
@@ -100,15 +100,15 @@ pub struct Console {
 }
 
 impl Console {
-    /// A console with the given output and answers.
+    /// Creates a console with the given output and source of answers.
     pub fn new(out: Box<dyn Write + Send>, is_terminal: bool, answers: Box<dyn Answers>) -> Self {
-        Self { out, aside: None, is_terminal, answers, is_strict: false, has_refusal: false }
+        Self { out, stderr: None, is_terminal, answers, is_strict: false, has_refusal: false }
     }
 
-    /// Standard output and standard input.
+    /// Creates a console on the standard streams.
     pub fn standard() -> Self {
         let is_terminal = io::stdout().is_terminal();
-        Self { aside: Some(Box::new(io::stderr())), ..Self::new(Box::new(io::stdout()), is_terminal, Box::new(StandardInput)) }
+        Self { stderr: Some(Box::new(io::stderr())), ..Self::new(Box::new(io::stdout()), is_terminal, Box::new(StandardInput)) }
     }
 
     /// Whether the output is a terminal.
@@ -125,7 +125,7 @@ impl Console {
         self.write(&format!("{}\n", text.as_ref()))
     }
 
-    /// This console, on which a refusal makes the command fail if `is_strict` is set.
+    /// Sets whether a refused request makes the command fail.
     pub(crate) fn strict(self, is_strict: bool) -> Self {
         Self { is_strict, ..self }
     }
@@ -134,13 +134,13 @@ impl Console {
         self.is_strict
     }
 
-    /// Writes a line about a request that was not carried out, after which `patronictl` exits with 0.
+    /// Records a refused request and writes `text` as a line. `patronictl` exits with 0 after such a refusal.
     pub(crate) fn refusal(&mut self, text: impl AsRef<str>) -> Result<(), Failure> {
         self.note_refusal();
         self.line(text)
     }
 
-    /// Like [`Console::refusal`], for one that is reported in another way.
+    /// Like [`Console::refusal`], for a refusal that the caller reports in another way.
     pub(crate) fn note_refusal(&mut self) {
         self.has_refusal = true;
     }
@@ -150,7 +150,7 @@ impl Console {
         if self.is_strict && self.has_refusal { Err(Failure::Told) } else { Ok(()) }
     }
 
-    /// Writes text that has its own line ends.
+    /// Writes `text` without appending a newline.
     ///
     /// # Errors
     ///
@@ -169,7 +169,7 @@ impl Console {
         if self.is_terminal { self.write("\x1b[2J\x1b[1;1H") } else { Ok(()) }
     }
 
-    /// Asks for a value. An empty answer is the default; without a default the question is asked again.
+    /// Prompts for a value. An empty answer selects the default; without a default, the prompt is repeated.
     ///
     /// # Errors
     ///
@@ -210,35 +210,36 @@ impl Console {
     ///
     /// As for [`Console::ask`].
     pub async fn unseen_answer(&mut self, prompt: &str) -> Result<String, Failure> {
-        let unseen = self.answers.terminal().and_then(Unseen::begin);
-        self.write_aside(prompt)?;
-        let Some(unseen) = unseen else { return self.next_answer().await };
-        let line = typed(Arc::clone(&unseen.terminal)).await;
+        let echo_guard = self.answers.terminal().and_then(EchoGuard::disable_echo);
+        self.write_stderr(prompt)?;
+        let Some(echo_guard) = echo_guard else { return self.next_answer().await };
+        let line = read_terminal_line(Arc::clone(&echo_guard.terminal)).await;
         // The newline was not echoed either.
-        self.write_aside("\n")?;
-        answer_in(line)
+        self.write_stderr("\n")?;
+        line_or_abort(line)
     }
 
-    /// Writes a line about the progress of a command, apart from its result.
+    /// Writes a progress line, separately from the command's result if the console has a standard error stream.
     pub(crate) fn progress(&mut self, text: &str) {
         // The command continues even if its progress cannot be shown.
-        let _ = self.write_aside(&format!("{text}\n"));
+        let _ = self.write_stderr(&format!("{text}\n"));
     }
 
-    /// Writes a line to standard error, for a command whose output must stay as `patronictl` prints it. Other consoles omit the line.
+    /// Writes a line to standard error, for a command whose output must match that of `patronictl`. A console without standard error omits
+    /// the line.
     pub(crate) fn remark(&mut self, text: &str) {
-        if self.aside.is_some() {
+        if self.stderr.is_some() {
             self.progress(text);
         }
     }
 
-    fn write_aside(&mut self, text: &str) -> Result<(), Failure> {
-        let out = self.aside.as_mut().unwrap_or(&mut self.out);
+    fn write_stderr(&mut self, text: &str) -> Result<(), Failure> {
+        let out = self.stderr.as_mut().unwrap_or(&mut self.out);
         out.write_all(text.as_bytes())?;
         Ok(out.flush()?)
     }
 
-    /// Asks for a number until one is given.
+    /// Prompts for a number until the answer is valid.
     ///
     /// # Errors
     ///
@@ -253,7 +254,7 @@ impl Console {
         }
     }
 
-    /// Asks a yes-or-no question; an empty answer is no. Anything that is neither is asked again.
+    /// Prompts for yes or no. An empty answer means no. Any other invalid answer repeats the prompt.
     ///
     /// # Errors
     ///
@@ -269,11 +270,11 @@ impl Console {
         }
     }
 
-    /// Everything that is left of the input.
+    /// Returns the remaining input.
     ///
     /// # Errors
     ///
-    /// It cannot be read, or is not text.
+    /// The input cannot be read, or is not valid UTF-8.
     pub async fn rest_of_input(&mut self) -> io::Result<String> {
         self.answers.rest().await
     }
@@ -284,14 +285,14 @@ impl Console {
     }
 
     async fn next_answer(&mut self) -> Result<String, Failure> {
-        answer_in(self.answers.line().await)
+        line_or_abort(self.answers.line().await)
     }
 }
 
-fn answer_in(line: io::Result<Option<String>>) -> Result<String, Failure> {
+fn line_or_abort(line: io::Result<Option<String>>) -> Result<String, Failure> {
     match line {
         Ok(Some(line)) => Ok(line),
-        // Input that cannot be read, or is not text, is no answer either.
+        // Unreadable input and invalid UTF-8 are treated like the end of input.
         Ok(None) | Err(_) => Err(Failure::Aborted),
     }
 }
@@ -322,19 +323,19 @@ mod tests {
 
     /// The prompt must not end up in the output of `query --password > file`.
     #[tokio::test]
-    async fn secrets_are_not_asked_for_where_data_goes() {
-        let (data, aside) = (Captured::default(), Captured::default());
+    async fn secret_prompt_is_written_to_stderr() {
+        let (data, stderr) = (Captured::default(), Captured::default());
         let console = Console::new(Box::new(data.clone()), false, Box::new(Secret));
-        let mut console = Console { aside: Some(Box::new(aside.clone())), ..console };
+        let mut console = Console { stderr: Some(Box::new(stderr.clone())), ..console };
         assert_eq!(console.ask_secret("Password").await.ok().as_deref(), Some("secret"));
-        assert_eq!((data.text().as_str(), aside.text().trim_end()), ("", "Password:"));
+        assert_eq!((data.text().as_str(), stderr.text().trim_end()), ("", "Password:"));
     }
 
-    /// Input that has been read to its end, at a terminal.
-    struct UsedUp(File);
+    /// Standard input that is at its end, while a terminal is available.
+    struct ExhaustedInput(File);
 
     #[async_trait]
-    impl Answers for UsedUp {
+    impl Answers for ExhaustedInput {
         async fn line(&mut self) -> io::Result<Option<String>> {
             Ok(None)
         }
@@ -350,15 +351,15 @@ mod tests {
 
     /// `query -f - --password` reads the statement from standard input, so the password must come from the terminal.
     #[tokio::test]
-    async fn a_secret_is_typed_at_the_terminal_when_the_input_is_something_else() {
+    async fn secret_is_read_from_terminal_if_stdin_is_redirected() {
         let Ok(pair) = nix::pty::openpty(None, None) else { return not_run::this_test("there are no pseudo terminals") };
-        let (mut person, asked) = (File::from(pair.master), Captured::default());
-        let mut console = Console::new(Box::new(asked.clone()), false, Box::new(UsedUp(File::from(pair.slave))));
+        let (mut keyboard, output) = (File::from(pair.master), Captured::default());
+        let mut console = Console::new(Box::new(output.clone()), false, Box::new(ExhaustedInput(File::from(pair.slave))));
         let typing = async {
-            while !asked.text().contains("Password: ") {
+            while !output.text().contains("Password: ") {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            person.write_all(b"secret\n").expect("somebody reads it");
+            keyboard.write_all(b"secret\n").expect("the terminal is open");
         };
         let (secret, ()) = tokio::join!(console.ask_secret("Password"), typing);
         assert_eq!(secret.ok().as_deref(), Some("secret"));

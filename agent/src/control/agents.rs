@@ -24,32 +24,32 @@ pub struct Answer {
 #[error("{0}")]
 pub struct Unreachable(pub String);
 
-/// The agents of a cluster, as the tool reaches them.
+/// The transport for requests to the agents of a cluster.
 #[async_trait]
 pub trait Agents: Send + Sync {
     /// Sends one request and waits without a timeout: a restart or a switchover responds only when it is done.
     ///
     /// # Errors
     ///
-    /// No connection could be made, or it broke before the answer was complete.
+    /// The connection failed, or broke before the response was complete.
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable>;
 
-    /// Resolves the host of `url`, if this is its first use. A slow name server must not use up the timeout of a request.
+    /// Resolves the host of `url` on its first use, so that a slow name server does not consume the timeout of a request.
     async fn locate(&self, _url: &str) {}
 
-    /// The URL of the agent that the configuration file belongs to, if it is a node's file.
+    /// Returns the URL of the local agent, if the client was configured with a node's configuration file.
     fn own_url(&self) -> Option<String> {
         None
     }
 }
 
-/// Sends `GET url`, and waits at most `limit` once the host is located.
+/// Sends `GET url`, and waits at most `limit` after the host has been resolved.
 pub(super) async fn get_within(agents: &dyn Agents, url: &str, limit: Duration) -> Result<Result<Answer, Unreachable>, Elapsed> {
     agents.locate(url).await;
     tokio::time::timeout(limit, agents.call(Method::GET, url, None)).await
 }
 
-/// Limits each read-only request. A request that changes something has its limit in `Session::send`, where a timeout is `Unfinished`.
+/// Applies a timeout to each `GET` request. Other requests get their timeout in `Session::send`, which reports it as `Unfinished`.
 #[derive(Clone)]
 pub(super) struct WithTimeout {
     pub(super) agents: Arc<dyn Agents>,
@@ -73,7 +73,7 @@ impl Agents for WithTimeout {
     }
 }
 
-/// The URL of an endpoint of the member's agent, or its published URL if there is no endpoint.
+/// Returns the URL of `endpoint` on the member's agent, or the member's published URL if `endpoint` is `None`.
 ///
 /// # Errors
 ///
@@ -93,13 +93,13 @@ mod tests {
     use crate::ctl::testing::view;
 
     #[test]
-    fn endpoints_stand_at_the_root_of_the_published_address() {
+    fn endpoint_replaces_path_of_published_url() {
         let view = view(&[
             ("members/a", r#"{"api_url":"https://[::1]:8008/patroni?x=1"}"#),
             ("members/b", r#"{"api_url":"10.0.0.1"}"#),
             ("members/c", "{}"),
         ]);
-        let [a, b, c] = view.members.as_slice() else { panic!("three members") };
+        let [a, b, c] = view.members.as_slice() else { panic!("expected three members") };
         assert_eq!(url(a, Some("switchover")).as_deref(), Ok("https://[::1]:8008/switchover"));
         assert_eq!(url(a, None).as_deref(), Ok("https://[::1]:8008/patroni?x=1"));
         assert!(url(b, Some("config")).is_err() && url(c, None).is_err());

@@ -1,4 +1,4 @@
-//! Asks the primary for a backup, its catalogue or an expiry. The agents complete the work with or without this client.
+//! Requests a backup, the backup catalogue or an expiry from the primary. The agents complete the work even if this client exits.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::operation::progress_interval;
 use super::session::Session;
 
 /// The interval between two requests for the result.
-const POLL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 impl Session<'_> {
-    /// Takes a backup that begins after this call. If the primary changes, the next one repeats it.
+    /// Takes a backup that begins after this call. If the primary changes, the new primary repeats the backup.
     pub(crate) async fn backup(self, progress: &mut (dyn FnMut(&str) + Send)) -> Result<Backup, Error> {
         let id: u64 = self.ask("backup", json!({})).await?;
         let began = tokio::time::Instant::now();
@@ -34,7 +34,7 @@ impl Session<'_> {
                 wait.again("the backup stays queued: it needs a primary under Quorate, and waits for an upgrade or a restore").await?;
                 continue;
             };
-            // A backup takes as long as the data require. Only the agent that runs it shows that it is still alive.
+            // A backup's duration depends on the data size, so the timeout restarts while the agent that runs the backup responds.
             if status.is_running_here {
                 wait = self.wait();
             }
@@ -49,11 +49,11 @@ impl Session<'_> {
                 progress(&format!("  {line}"));
                 reported = Reported { line, line_at: began.elapsed(), ..reported };
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The content of the repository. The agent limits how long its reading may stall.
+    /// Returns the contents of the repository. This has no timeout, because the agent limits how long its read may stall.
     pub(crate) async fn catalogue(self) -> Result<RepositoryReport, Error> {
         loop {
             if let Some(report) = self.ask("catalogue", json!({})).await? {
@@ -62,7 +62,7 @@ impl Session<'_> {
         }
     }
 
-    /// Confirms the `expiry`, and waits until its backups are gone.
+    /// Confirms `expiry`, and waits until its outdated backups have been deleted.
     pub(crate) async fn expire(self, expiry: &Expiry) -> Result<(), Error> {
         let () = self.ask("expire", json!(expiry)).await?;
         let mut wait = self.wait();
@@ -84,7 +84,7 @@ impl Session<'_> {
     }
 }
 
-/// What the caller has last received as progress.
+/// The progress that was last reported to the caller.
 #[derive(Default)]
 struct Reported {
     backup: Option<u64>,

@@ -1,4 +1,4 @@
-//! Watches a cluster. A task does that, because a request is in the store only for a moment, and the consumer may be busy.
+//! Watches a cluster in a background task, because a failover request is in the store only briefly and the consumer may be busy.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,23 +22,23 @@ use super::pacer::{POLL_INTERVAL, Pacer};
 use super::session::{self, Cluster};
 use super::topology::Topology;
 
-/// How long a former leader that may be dead can delay the report.
-const ASK: Duration = Duration::from_millis(500);
-/// The number of unread items that are kept.
+/// The timeout for reading the former leader's journal. That member may be dead, and the read delays the report.
+const JOURNAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum number of unread items.
 const BACKLOG: usize = 64;
 
 /// The cluster after a change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Change {
-    /// The cluster now.
+    /// The new topology.
     pub topology: Topology,
-    /// Present if another member has become the leader.
+    /// The change of leader, if another member has taken over.
     pub leader: Option<LeaderChange>,
 }
 
 impl Change {
-    /// A change for a caller's tests.
+    /// Creates a change for a caller's tests.
     pub fn new(topology: Topology, leader: Option<LeaderChange>) -> Self {
         Self { topology, leader }
     }
@@ -52,20 +52,20 @@ pub struct LeaderChange {
     pub old: Option<MemberName>,
     /// The new leader.
     pub new: MemberName,
-    /// Why it leads.
+    /// The reason for the change.
     pub reason: Reason,
 }
 
 impl LeaderChange {
-    /// A leader change for a caller's tests.
+    /// Creates a leader change for a caller's tests.
     pub fn new(old: Option<MemberName>, new: impl Into<MemberName>, reason: Reason) -> Self {
         Self { old, new: new.into(), reason }
     }
 }
 
-/// Why the leader has changed.
+/// The reason for a change of leader.
 ///
-/// If a request comes and goes between two reads, and the old leader runs Patroni or is down, the reason is `Failover`.
+/// If a request is written and removed between two reads, and the old leader runs Patroni or is down, the reason is `Failover`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -109,8 +109,8 @@ impl Changes {
         Self(items.fuse().boxed())
     }
 
-    /// The next change. An error reports the start of a store outage, or that the store has no such cluster. The stream continues after
-    /// it. `None` once the agent that the client came from has ended.
+    /// Returns the next change. An error reports the start of a store outage, or that the store has no such cluster. The stream continues
+    /// after an error. Returns `None` once the agent that created the client has stopped.
     ///
     /// # Cancel safety
     ///
@@ -134,7 +134,7 @@ impl fmt::Debug for Changes {
     }
 }
 
-/// Adds `item`. It replaces an unread topology, so that a slow consumer does not act on old ones.
+/// Adds `item` to the queue. A new topology replaces an unread one, so that a slow consumer does not act on stale data.
 fn enqueue(items: &mut VecDeque<Item>, item: Item) {
     match (items.back_mut(), item) {
         (Some(Ok(last)), Ok(Change { topology, leader: None })) => last.topology = topology,
@@ -148,10 +148,10 @@ fn enqueue(items: &mut VecDeque<Item>, item: Item) {
 
 async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(Item)) {
     let mut pacer = Pacer::new(cluster);
-    let mut shown: Option<Topology> = None;
+    let mut last_topology: Option<Topology> = None;
     let mut failure: Option<ErrorKind> = None;
     let mut last_leader: Option<model::Member> = None;
-    // Why the next leader would lead, according to the last read.
+    // The reason to report for the next leader change, according to the last read.
     let mut expected = Reason::Unknown;
     loop {
         let loaded = cluster.view().await;
@@ -159,8 +159,8 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
             Ok(view) => {
                 let topology = Topology::of(view);
                 let old = last_leader.as_ref().map(|old| old.name.clone());
-                let change = match topology.leader.clone().filter(|new| Some(new) != old.as_ref() && shown.is_some()) {
-                    Some(new) => Some(LeaderChange { old, new, reason: explain(agents, last_leader.as_ref(), expected).await }),
+                let change = match topology.leader.clone().filter(|new| Some(new) != old.as_ref() && last_topology.is_some()) {
+                    Some(new) => Some(LeaderChange { old, new, reason: reason_from_journal(agents, last_leader.as_ref(), expected).await }),
                     None => None,
                 };
                 last_leader = session::leader(view).or(last_leader);
@@ -169,8 +169,8 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
                     None if view.is_unlocked() => expected,
                     None => Reason::Failover,
                 };
-                if failure.take().is_some() || shown.as_ref() != Some(&topology) {
-                    shown = Some(topology.clone());
+                if failure.take().is_some() || last_topology.as_ref() != Some(&topology) {
+                    last_topology = Some(topology.clone());
                     pacer.note_change();
                     report(Ok(Change { topology, leader: change }));
                 }
@@ -188,7 +188,7 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
     }
 }
 
-/// The loaded view, unless the store has no such cluster. An agent's own cluster counts as existing before its first key is written.
+/// Returns the loaded view, or an error if the store has no such cluster. An agent's own cluster exists even before its first key does.
 fn existing<'a>(cluster: &Cluster, loaded: &'a Result<ClusterView, Error>) -> Result<&'a ClusterView, Error> {
     let view = loaded.as_ref().map_err(Error::clone)?;
     if cluster.engine.is_none() {
@@ -197,25 +197,25 @@ fn existing<'a>(cluster: &Cluster, loaded: &'a Result<ClusterView, Error>) -> Re
     Ok(view)
 }
 
-/// The request in `view`, if it is due and not yet fulfilled.
+/// Returns the reason that corresponds to the failover request in `view`, if the request is due and not yet fulfilled.
 fn requested(view: &ClusterView, now: jiff::Timestamp) -> Option<Reason> {
     let request = view.failover.as_ref().map(|key| &key.request).filter(|request| !request.is_empty())?;
-    let is_open = view.leader_name().is_none_or(|leader| {
+    let is_pending = view.leader_name().is_none_or(|leader| {
         request.candidate.as_ref() != Some(leader) && request.leader.as_ref().is_none_or(|stepping_down| stepping_down == leader)
     });
     let is_due = request.scheduled_at.is_none_or(|at| at.instant() <= now + POLL_INTERVAL * 2);
-    (is_open && is_due).then_some(if request.leader.is_some() { Reason::Switchover } else { Reason::ManualFailover })
+    (is_pending && is_due).then_some(if request.leader.is_some() { Reason::Switchover } else { Reason::ManualFailover })
 }
 
-/// Corrects `expected` if the journal of the `old` leader shows a request that came and went between two reads.
-async fn explain(agents: &dyn Agents, old: Option<&model::Member>, expected: Reason) -> Reason {
+/// Returns `expected`, unless the `old` leader's journal shows a request that was written and removed between two reads.
+async fn reason_from_journal(agents: &dyn Agents, old: Option<&model::Member>, expected: Reason) -> Reason {
     let Some(old) = old.filter(|_| expected == Reason::Failover) else { return expected };
-    let Ok(Ok(journal)) = timeout(ASK, journal::read(agents, old, "journal")).await else { return expected };
-    let is = |entry: &Value, rule: Rule| entry["rule"] == rule.name();
+    let Ok(Ok(journal)) = timeout(JOURNAL_TIMEOUT, journal::read(agents, old, "journal")).await else { return expected };
+    let has_rule = |entry: &Value, rule: Rule| entry["rule"] == rule.name();
     let entries = journal["entries"].as_array().into_iter().flatten();
     let relevant =
-        entries.filter(|entry| [Rule::RaceWon, Rule::RequestAccepted, Rule::RequestImpossible].iter().any(|rule| is(entry, *rule)));
-    match relevant.max_by_key(|entry| entry["last_time"].as_str()).filter(|entry| is(entry, Rule::RequestAccepted)) {
+        entries.filter(|entry| [Rule::RaceWon, Rule::RequestAccepted, Rule::RequestImpossible].iter().any(|rule| has_rule(entry, *rule)));
+    match relevant.max_by_key(|entry| entry["last_time"].as_str()).filter(|entry| has_rule(entry, Rule::RequestAccepted)) {
         Some(entry) if entry["facts"]["request"] == "switchover" => Reason::Switchover,
         Some(_) => Reason::ManualFailover,
         None => expected,

@@ -14,7 +14,7 @@ use crate::certificates::Certificate;
 use crate::check::{self, Reply, Report, Severity, Survey};
 
 /// The timeout for reading the store.
-const STORE: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks the cluster `scope`. The members' probes begin while `cluster` is still being opened.
 pub(crate) async fn report(
@@ -27,7 +27,7 @@ pub(crate) async fn report(
 ) -> Report {
     let view = async {
         let cluster = cluster.await?;
-        let view = cluster.view_by(cluster.deadline().at_most(STORE)).await.map_err(|error| error.message)?;
+        let view = cluster.view_by(cluster.deadline().at_most(STORE_TIMEOUT)).await.map_err(|error| error.message)?;
         join_all(targets(&view).iter().map(|member| agents.locate(&member.api_url))).await;
         Ok(view)
     };
@@ -46,6 +46,6 @@ pub(crate) async fn report(
 
 /// Fetches `url` from an agent, without a timeout.
 pub(crate) async fn get(agents: &dyn Agents, url: String) -> Reply {
-    let answer = agents.call(Method::GET, &url, None).await.map_err(|error| error.to_string())?;
-    Ok((answer.status, answer.text))
+    let response = agents.call(Method::GET, &url, None).await.map_err(|error| error.to_string())?;
+    Ok((response.status, response.text))
 }

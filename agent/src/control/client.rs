@@ -1,4 +1,4 @@
-//! The public client: each method runs one operation to its end.
+//! The public client. Each method runs one operation to completion.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -32,8 +32,9 @@ use crate::config::{ConfigError, Environment, LocalConfig};
 
 /// Observes and controls one cluster. Clones share the connections.
 ///
-/// Every operation returns when it has ended and the next call can see its effect, or with an [`Error`] that tells a refusal from a failure.
-/// Dropping its future stops the wait; a request that has been sent still takes effect. A rolling restart stops after its current step.
+/// Every operation returns once it has ended and the next call can see its effect, or with an [`Error`] that distinguishes a refusal from
+/// a failure. Dropping its future stops the wait; a request that has been sent still takes effect. A rolling restart stops after its
+/// current step.
 #[derive(Clone)]
 pub struct Client {
     cluster: Cluster,
@@ -45,7 +46,7 @@ pub struct Client {
 #[must_use = "call `open` to get the client"]
 pub struct ClientBuilder {
     config: Result<LocalConfig, Error>,
-    /// The wrapper keeps the builder unwind safe, as released. The builder only moves the store.
+    /// The wrapper keeps the builder `UnwindSafe`, which is part of the released API. The builder only moves the store.
     shared_store: Option<AssertUnwindSafe<Store>>,
 }
 
@@ -54,35 +55,35 @@ impl ClientBuilder {
         Self { config: self.config.map(change), ..self }
     }
 
-    fn refused(error: OpenError) -> Self {
+    fn with_error(error: OpenError) -> Self {
         Self { config: Err(Error::new(ErrorKind::Settings, error.message)), shared_store: None }
     }
 
-    /// The store, from one of the [typed builders](crate::config::typed).
+    /// Sets the store, from one of the [typed builders](crate::config::typed).
     pub fn store(self, store: impl Into<StoreConfig>) -> Self {
         let store = store.into();
         match crate::builtin_stores().check(&store) {
             Ok(()) => self.with(|config| config.with_store(store)),
-            Err(error) => Self::refused(error),
+            Err(error) => Self::with_error(error),
         }
     }
 
-    /// The store, as a URL such as `etcd3://host:2379/namespace`.
+    /// Sets the store from a URL such as `etcd3://host:2379/namespace`.
     pub fn url(self, url: &str) -> Self {
-        crate::builtin_stores().read_url(url).map_or_else(Self::refused, |store| self.store(store))
+        crate::builtin_stores().read_url(url).map_or_else(Self::with_error, |store| self.store(store))
     }
 
-    /// A store that is already open, in place of one that the client opens. The client uses its connections and its namespace.
+    /// Uses a store that is already open, with its connections and its namespace, instead of opening one.
     pub fn shared_store(self, store: &Store) -> Self {
         Self { shared_store: Some(AssertUnwindSafe(store.clone())), ..self }
     }
 
-    /// The credentials of the agents' REST API.
+    /// Sets the credentials for the agents' REST API.
     pub fn credentials(self, username: &str, password: &str) -> Self {
         self.with(|config| config.with_setting(&["ctl", "authentication"], json!({"username": username, "password": password})))
     }
 
-    /// The CA of the agents' REST API, and the client's certificate.
+    /// Sets the CA of the agents' REST API, and the client's certificate.
     pub fn tls(self, tls: &Tls) -> Self {
         self.with(|config| {
             tls.keys(["cacert", "certfile", "keyfile"]).fold(config, |config, (key, file)| config.with_setting(&["ctl", key], file))
@@ -100,7 +101,7 @@ impl ClientBuilder {
 }
 
 impl Client {
-    /// Prepares a client of the cluster `scope`.
+    /// Returns a builder for a client of the cluster `scope`.
     pub fn builder(scope: &str) -> ClientBuilder {
         ClientBuilder { config: Ok(LocalConfig::empty().with_setting(&["scope"], scope)), shared_store: None }
     }
@@ -153,7 +154,7 @@ impl Client {
         let scope =
             settings.scope.clone().ok_or_else(|| Error::new(ErrorKind::Settings, "`scope` is missing; set it to the cluster's name"))?;
         let agents = RestClient::new(config, false)?;
-        // Otherwise a bad certificate file would look like unreachable agents.
+        // Load the certificates here. Otherwise a bad certificate file would make the agents appear unreachable.
         agents.client().await.map_err(|error| Error::new(ErrorKind::Settings, error.0))?;
         let group = settings.citus_group.or(settings.citus.then_some(0));
         let (dcs, store) = match shared_store {
@@ -183,8 +184,8 @@ impl Client {
         Self { cluster, agents: WithTimeout { agents, timeout: STEP } }
     }
 
-    /// The same client with another limit for each wait and each request, to an agent or to the store. The default is 10 minutes. A store
-    /// request also ends after twice `retry_timeout`.
+    /// Sets the timeout of each wait and each request, to an agent or to the store. The default is 10 minutes. A store request also times
+    /// out after twice `retry_timeout`.
     ///
     /// While an agent works on a request, the client probes it every second, and fails with `Unreachable` after 15 seconds without a
     /// response.
@@ -197,19 +198,19 @@ impl Client {
         Session { cluster: &self.cluster, agents: &self.agents, limit: Some(self.agents.timeout) }
     }
 
-    /// The members and their roles.
+    /// Returns the members and their roles.
     pub async fn topology(&self) -> Result<Topology, Error> {
         Ok(Topology::of(&self.cluster.existing_view().await?))
     }
 
-    /// Watches the cluster. The first item is the current topology, and each later one differs from it in some field.
+    /// Watches the cluster. The first item is the current topology, and each later item reports a change in some field.
     ///
     /// A slow consumer skips to the newest topology, and still gets the last 64 leader changes.
     pub fn changes(&self) -> Changes {
         Changes::start(self.cluster.clone(), Arc::new(self.agents.clone()))
     }
 
-    /// Moves the leader, and waits until the new one accepts writes. If the leader's agent is unreachable, the request goes into the store.
+    /// Switches over, and waits until the new leader accepts writes. If the leader's agent is unreachable, writes the request to the store.
     pub async fn switchover(&self, switchover: Switchover) -> Result<Handover, Error> {
         let Switchover { leader, candidate, site } = switchover;
         self.session().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Latitude::Store).await
@@ -246,7 +247,7 @@ impl Client {
     /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
     ///
     /// It first waits until the members have applied the current configuration. It refuses with `Invalid` if the first preflight fails.
-    /// After a step has begun, or if a member is in the state `start failed`, the kind is `Failed`.
+    /// After a step has begun, or if a member is in the state `start failed`, the error kind is `Failed`.
     pub async fn rolling_restart(&self, restart: Restart, mut progress: impl FnMut(Step) + Send) -> Result<MemberName, Error> {
         let report = |step| {
             progress(step);
@@ -258,13 +259,13 @@ impl Client {
     }
 
     /// Replaces the data of the replica `member` with a new copy, and waits until its server runs. The copy itself has no time limit.
-    pub async fn reinitialize(&self, member: &str, how: Reinitialize) -> Result<(), Error> {
-        self.session().reinitialize(&self.session().member(member).await?, how).await?;
+    pub async fn reinitialize(&self, member: &str, options: Reinitialize) -> Result<(), Error> {
+        self.session().reinitialize(&self.session().member(member).await?, options).await?;
         self.session().await_member_keys(&[member.to_owned()]).await;
         Ok(())
     }
 
-    /// Has the agent of `member` read its files again. Fails with [`ErrorKind::Invalid`] if it cannot apply them.
+    /// Makes the agent of `member` reload its files. Fails with [`ErrorKind::Invalid`] if the agent cannot apply them.
     pub async fn reload(&self, member: &str) -> Result<Reloaded, Error> {
         self.session().reload(&self.session().member(member).await?, true).await
     }
@@ -285,7 +286,7 @@ impl Client {
         self.session().await_pause(&view, pause).await
     }
 
-    /// The dynamic configuration.
+    /// Returns the dynamic configuration.
     pub async fn config(&self) -> Result<Config, Error> {
         self.session().config().await
     }
@@ -293,13 +294,13 @@ impl Client {
     /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Returns when the running
     /// members have applied it.
     ///
-    /// If the patch changes `postgresql`, each member's server tries it first, except under Patroni. The members then have 30 seconds plus
-    /// twice `loop_wait` to apply it.
+    /// If the patch changes `postgresql`, each member's server validates it first, except under Patroni. The members then have 30 seconds
+    /// plus twice `loop_wait` to apply it.
     ///
     /// # Errors
     ///
-    /// Nothing is stored after [`ErrorKind::Conflict`] (it has changed), [`ErrorKind::Invalid`] (the agents would not use a value as
-    /// written), and [`ErrorKind::Unauthorized`] or [`ErrorKind::Unreachable`] (PostgreSQL could not try the change). After
+    /// Nothing is stored after [`ErrorKind::Conflict`] (the configuration has changed), [`ErrorKind::Invalid`] (the agents would not use a
+    /// value as written), and [`ErrorKind::Unauthorized`] or [`ErrorKind::Unreachable`] (PostgreSQL could not validate the change). After
     /// [`ErrorKind::Unfinished`] the patch is stored, and a member is late, has rejected it, or defers it during an upgrade or restore.
     pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
         self.session().patch_config(base, patch).await
@@ -311,7 +312,7 @@ impl Client {
         self.session().backup(&mut progress).await
     }
 
-    /// The current or last major upgrade, restore or rehearsal.
+    /// Returns the current or last major upgrade, restore or rehearsal.
     pub async fn operation(&self) -> Result<Option<Operation>, Error> {
         let (view, operation) = self.session().operation().await?;
         if operation.is_none() {
@@ -325,14 +326,14 @@ impl Client {
         self.session().check_operation(request).await
     }
 
-    /// Starts an operation, or resumes the one with the same request, and waits until it is [ready](super::Phase::Ready) or further. The
-    /// cluster keeps serving. After [`ErrorKind::Failed`] it has its old data. A restore that has finished is carried out again.
+    /// Starts an operation, or resumes the one with the same request, and waits until it is at least [ready](super::Phase::Ready). The
+    /// cluster stays in service, and keeps its old data after [`ErrorKind::Failed`]. A restore that has finished is run again.
     pub async fn prepare_operation(&self, request: &OperationRequest) -> Result<Operation, Error> {
         self.session().prepare_operation(request, &mut |_| ()).await
     }
 
-    /// Cuts over, and waits until the members are back in service. The agents go on if the future is dropped. The client's timeout applies
-    /// to each phase, except those that depend on the size of the data.
+    /// Cuts over, and waits until the members are back in service. The agents continue if the future is dropped. The client's timeout
+    /// applies to each phase, except those that depend on the size of the data.
     pub async fn complete_operation(&self, prepared: &Operation, mut progress: impl FnMut(&Operation) + Send) -> Result<Operation, Error> {
         self.cluster.existing_view().await?;
         self.session().complete_operation(prepared, &mut progress).await
@@ -343,7 +344,7 @@ impl Client {
         self.session().abort_operation(operation).await
     }
 
-    /// Whether the cluster would survive the loss of its primary. An unreachable store or member is a finding.
+    /// Checks whether the cluster would survive the loss of its primary. An unreachable store or member is reported as a finding.
     pub async fn check(&self) -> Report {
         let (cluster, is_citus) = (std::future::ready(Ok(self.cluster.clone())), self.cluster.settings.citus);
         check::report(&self.agents, &self.cluster.name, cluster, is_citus, &[], jiff::Timestamp::now).await

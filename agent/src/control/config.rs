@@ -1,4 +1,4 @@
-//! The dynamic configuration, and maintenance mode.
+//! Reads and changes the dynamic configuration, including maintenance mode.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::format::status_json::config_of;
 pub struct Config {
     /// The document, as `quoratectl show-config` prints it.
     pub document: Map<String, Value>,
-    /// Its revision in the store.
+    /// The document's revision in the store.
     pub revision: Revision,
 }
 
@@ -57,9 +57,9 @@ impl Session<'_> {
             return Err(Error { message: format!("the patch was not applied: {}", error.message), ..error });
         }
         let found = review.mistakes;
-        let known = self.review(&base.document, with_servers && !found.is_empty()).await?.mistakes;
+        let existing = self.review(&base.document, with_servers && !found.is_empty()).await?.mistakes;
         let mut invalid = Vec::new();
-        for mistake in found.into_iter().filter(|mistake| !known.contains(mistake)) {
+        for mistake in found.into_iter().filter(|mistake| !existing.contains(mistake)) {
             if mistake.is_invalid {
                 invalid.push(mistake.text);
             } else {
@@ -75,7 +75,7 @@ impl Session<'_> {
         Ok(stored)
     }
 
-    /// Has the first reachable member enter or leave maintenance mode.
+    /// Asks the first reachable member to turn maintenance mode on or off.
     pub(crate) async fn request_pause(self, view: &ClusterView, pause: bool) -> Result<(), Error> {
         if config_of(view).pause == pause {
             return Err(Error::new(ErrorKind::AlreadySet, format!("Cluster is {} paused", if pause { "already" } else { "not" })));

@@ -10,15 +10,15 @@ use super::agents::{Answer, Unreachable};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Error {
-    /// What happened.
+    /// The category of the error.
     pub kind: ErrorKind,
-    /// The explanation, which is the agent's own if there is a `status`.
+    /// The explanation. If there is a `status`, it comes from the agent.
     pub message: String,
     /// The HTTP status of the agent's response.
     pub status: Option<u16>,
 }
 
-/// What happened to an operation.
+/// The category of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -37,7 +37,7 @@ pub enum ErrorKind {
     NoCluster,
     /// Refused: the cluster has no leader.
     NoLeader,
-    /// Refused: the member that was expected to lead does not.
+    /// Refused: the expected leader is not the leader.
     NotLeader,
     /// Refused: the named member is the leader.
     IsLeader,
@@ -66,12 +66,12 @@ pub enum ErrorKind {
 }
 
 impl Error {
-    /// An error without an HTTP status.
+    /// Creates an error without an HTTP status.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), status: None }
     }
 
-    /// Whether the request was turned down. After any other error it may have had an effect.
+    /// Whether the request was refused. After any other error, it may have had an effect.
     pub fn is_refusal(&self) -> bool {
         use ErrorKind::{Failed, Settings, Store, Unfinished, Unreachable};
         !matches!(self.kind, Settings | Store | Unreachable | Unfinished | Failed)
@@ -79,7 +79,7 @@ impl Error {
 }
 
 /// Patroni distinguishes its refusals only by their text, and Quorate uses the same texts.
-const TEXTS: [(&str, ErrorKind); 10] = [
+const KINDS_BY_TEXT: [(&str, ErrorKind); 10] = [
     ("status unknown", ErrorKind::Unfinished),
     ("is still starting", ErrorKind::Unfinished),
     ("already in progress", ErrorKind::Busy),
@@ -94,7 +94,7 @@ const TEXTS: [(&str, ErrorKind); 10] = [
 
 impl From<Answer> for Error {
     fn from(Answer { status, text }: Answer) -> Self {
-        let by_text = TEXTS.iter().find(|(known, _)| text.contains(known)).map(|(_, kind)| *kind);
+        let by_text = KINDS_BY_TEXT.iter().find(|(known, _)| text.contains(known)).map(|(_, kind)| *kind);
         let kind = match status {
             401 | 403 => ErrorKind::Unauthorized,
             404 | 501 => ErrorKind::Unsupported,

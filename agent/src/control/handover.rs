@@ -13,12 +13,12 @@ use super::preflight::printable;
 use super::session::{self, Session};
 use crate::format::status_json::{Status, config_of};
 
-/// What an agent that is too old for `/switchover` answers.
+/// The response text of an agent that is too old for `/switchover`.
 const NOT_SUPPORTED: &str = "Server does not support this operation";
-/// How long a read of the store may predate the request.
-const STALE: Duration = Duration::from_secs(2);
-/// How long the agent may ignore liveness probes before the request goes into the store. It is well below the usual `ttl`, so the request
-/// is stored before a frozen leader's lock expires, and the candidate wins the election.
+/// How long after a request a read of the store may still return a view from before it.
+const STALE_READ_WINDOW: Duration = Duration::from_secs(2);
+/// How long liveness probes may get no response before the client writes the request to the store. This is well below the usual `ttl`, so
+/// the request is stored before a frozen leader's lock expires, and the candidate wins the election.
 const FALLBACK_AFTER: Duration = Duration::from_secs(5);
 
 /// A planned change of the leader. The default lets the cluster choose the successor.
@@ -32,17 +32,17 @@ pub struct Switchover {
 }
 
 impl Switchover {
-    /// To this member.
+    /// Switches over to the member `candidate`.
     pub fn to(candidate: impl ToString) -> Self {
         Self { candidate: Some(candidate.to_string()), ..Self::default() }
     }
 
-    /// To any member of this site.
+    /// Switches over to any member in `site`.
     pub fn to_site(site: impl ToString) -> Self {
         Self { site: Some(site.to_string()), ..Self::default() }
     }
 
-    /// Only if this member is still the leader.
+    /// Switches over only if `leader` is still the leader.
     pub fn if_led_by(self, leader: impl ToString) -> Self {
         Self { leader: Some(leader.to_string()), ..self }
     }
@@ -54,7 +54,7 @@ impl Switchover {
 pub struct Handover {
     /// The leader at the time of the request.
     pub old_leader: Option<MemberName>,
-    /// The leader now, whose server is running in that role. It differs from the candidate if that failed meanwhile.
+    /// The new leader, whose server is running in that role. It differs from the candidate if the candidate failed in the meantime.
     pub new_leader: MemberName,
 }
 
@@ -80,24 +80,24 @@ impl Kind {
     }
 }
 
-/// What a handover may resort to.
+/// The fallbacks that a switchover or failover may use. Each level includes the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Latitude {
-    /// Only the agent takes the request.
+    /// The request is only sent to the agent.
     None,
-    /// The store takes it if the agent is unreachable.
+    /// The request is written to the store if the agent is unreachable.
     Store,
     /// In addition, the candidate may lack acknowledged commits.
     DataLoss,
 }
 
-/// The request to send.
+/// A switchover or failover request.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) kind: Kind,
     pub(crate) leader: Option<String>,
     pub(crate) candidate: Option<String>,
-    /// A candidate overrides it.
+    /// The target site. Ignored if there is a candidate.
     pub(crate) site: Option<String>,
     pub(crate) at: Option<ScheduledTime>,
 }
@@ -118,26 +118,26 @@ impl Request {
     }
 }
 
-/// What became of a request that was meant for the store.
+/// The outcome of writing a request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stored {
-    /// It is in the store.
+    /// The request is in the store.
     Pending,
-    /// This member has taken over meanwhile, and the request is not in the store.
+    /// This member has taken over in the meantime, and the request is not in the store.
     Overtaken(MemberName),
 }
 
-/// The holder of the lock, unless that is still `old`.
+/// Returns the lock holder, unless that is still `old`.
 fn successor<'v>(view: &'v ClusterView, old: Option<&MemberName>) -> Option<&'v MemberName> {
     view.leader_name().filter(|leader| Some(*leader) != old)
 }
 
-/// The member whose agent gets the request: the leader, or the candidate if there is none.
-fn addressee(view: &ClusterView, request: &Request) -> Option<Member> {
+/// Returns the member whose agent receives the request: the leader, or the candidate if there is no leader.
+fn recipient(view: &ClusterView, request: &Request) -> Option<Member> {
     session::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned())
 }
 
-/// The checks that need only the store's view. The agent makes the others.
+/// The checks that need only the view of the store. The agent performs the other checks.
 pub(crate) struct Checks<'a> {
     pub(crate) cluster: &'a str,
     pub(crate) view: &'a ClusterView,
@@ -146,7 +146,7 @@ pub(crate) struct Checks<'a> {
 }
 
 impl<'a> Checks<'a> {
-    /// The current leader, which must be `expected` if that is given.
+    /// Returns the current leader, which must be `expected` if that is given.
     pub(crate) fn leader(&self, expected: Option<&str>) -> Result<&'a str, Error> {
         let current = self.view.leader_name().ok_or_else(|| Error::new(ErrorKind::NoLeader, "This cluster has no leader"))?.as_str();
         match expected.filter(|expected| *expected != current) {
@@ -159,7 +159,7 @@ impl<'a> Checks<'a> {
         self.site.map(|site| format!(" in site {site}")).unwrap_or_default()
     }
 
-    /// The members that may be named, sorted.
+    /// Returns the names of the valid candidates, sorted.
     pub(crate) fn candidates(&self) -> Result<Vec<&'a str>, Error> {
         let others = self.view.members.iter().filter(|member| Some(&member.name) != self.view.leader_name());
         let others = others.filter(|member| self.site.is_none() || member.record.site() == self.site);
@@ -197,21 +197,21 @@ impl<'a> Checks<'a> {
 }
 
 impl Session<'_> {
-    /// Sends the request to the leader, or to the candidate if there is none. Returns the agent's text.
-    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request, latitude: Latitude) -> Result<String, Error> {
-        let probe_timeout = if latitude >= Latitude::Store { FALLBACK_AFTER } else { session::PROBE_TIMEOUT };
-        let member = addressee(view, request).ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?;
+    /// Sends the request to the leader, or to the candidate if there is no leader. Returns the body of the response.
+    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request, fallback: Latitude) -> Result<String, Error> {
+        let probe_timeout = if fallback >= Latitude::Store { FALLBACK_AFTER } else { session::PROBE_TIMEOUT };
+        let member = recipient(view, request).ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?;
         let body = request.body();
-        let answer = match self.send_probing(&member, Method::POST, request.kind.word(), Some(&body), probe_timeout).await {
+        let response = match self.send_probing(&member, Method::POST, request.kind.word(), Some(&body), probe_timeout).await {
             Err(error) if request.kind == Kind::Switchover && error.status == Some(501) && error.message.contains(NOT_SUPPORTED) => {
                 self.send_probing(&member, Method::POST, "failover", Some(&body), probe_timeout).await
             }
-            answer => answer,
+            response => response,
         };
-        Ok(answer?.text)
+        Ok(response?.text)
     }
 
-    /// Writes the request into the store, for a cluster whose agent cannot be reached. `old` was the leader when the request was made.
+    /// Writes the request to the store, as a fallback if the agent is unreachable. `old` was the leader when the request was made.
     ///
     /// A request that remains after another member has taken over would cause a second change of leader.
     pub(crate) async fn store_handover(self, old: Option<&MemberName>, request: &Request) -> Result<Stored, Error> {
@@ -229,40 +229,40 @@ impl Session<'_> {
         Ok(self.withdraw_if_overtaken(old, &key).await.map_or(Stored::Pending, Stored::Overtaken))
     }
 
-    /// The lock can change hands between the check and the write. Removes `key` in that case, and returns the new leader.
+    /// Removes the request `key` and returns the new leader, if the lock holder changed between the caller's check and its write.
     pub(super) async fn withdraw_if_overtaken(self, old: Option<&MemberName>, key: &FailoverRequest) -> Option<MemberName> {
         let view = self.cluster.view().await.ok()?;
         let new = successor(&view, old)?;
         if let Some(stored) = view.failover.as_ref().filter(|stored| stored.request == *key) {
-            let nothing = FailoverRequest::default();
-            self.cluster.dcs.set_failover(&nothing, Some(&stored.revision), self.cluster.deadline()).await.ok()?;
+            let empty_request = FailoverRequest::default();
+            self.cluster.dcs.set_failover(&empty_request, Some(&stored.revision), self.cluster.deadline()).await.ok()?;
         }
         Some(new.clone())
     }
 
-    /// Checks and sends the request, and waits until the new leader serves.
-    pub(super) async fn hand_over(self, mut request: Request, latitude: Latitude) -> Result<Handover, Error> {
+    /// Checks and sends the request, and waits until the new leader's server runs in that role.
+    pub(super) async fn hand_over(self, mut request: Request, fallback: Latitude) -> Result<Handover, Error> {
         let view = self.cluster.existing_view().await?;
         let checks = Checks { cluster: &self.cluster.name, view: &view, kind: request.kind, site: request.site.as_deref() };
         if request.kind == Kind::Switchover {
             request.leader = Some(checks.leader(request.leader.as_deref())?.to_owned());
         }
         checks.candidate(request.candidate.as_deref())?;
-        if let Some(candidate) = request.candidate.as_deref().filter(|name| latitude < Latitude::DataLoss && checks.may_lose_commits(name))
+        if let Some(candidate) = request.candidate.as_deref().filter(|name| fallback < Latitude::DataLoss && checks.may_lose_commits(name))
         {
             let problem = format!("{candidate} is not a synchronous standby and may lack commits; choose another, or use `force_failover`");
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
-        if request.kind == Kind::Failover && latitude < Latitude::DataLoss && self.needs_votes(&view).await {
+        if request.kind == Kind::Failover && fallback < Latitude::DataLoss && self.needs_votes(&view).await {
             let problem = "without the leader, any quorum standby may lack commits; wait for the election, or use `force_failover`";
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
-        match self.request_handover(&view, &request, latitude).await {
-            Err(error) if error.kind == ErrorKind::Unreachable && latitude >= Latitude::Store => {
+        match self.request_handover(&view, &request, fallback).await {
+            Err(error) if error.kind == ErrorKind::Unreachable && fallback >= Latitude::Store => {
                 tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
                 self.store_handover(view.leader_name(), &request).await?;
             }
-            // The agent stops waiting after two cycles.
+            // `Unfinished` with a status only means that the agent stopped waiting after two cycles, so the client continues to wait.
             Err(error) if error.kind != ErrorKind::Unfinished || error.status.is_none() => {
                 let Some(reason) = self.explain_refusal(&view, &request, &error).await else { return Err(error) };
                 return Err(Error { message: format!("{}: {reason}", error.message), ..error });
@@ -281,13 +281,14 @@ impl Session<'_> {
         !self.status(leader).await.is_ok_and(|status| Status(&status).is_running())
     }
 
-    /// Without a limit of the session, this waits for as long as the old leader prepares its stop.
+    /// Waits until a member other than `old` runs as the leader. If the session has no limit, the timeout restarts while `old` is
+    /// preparing its stop.
     pub(crate) async fn await_successor(self, old: Option<&MemberName>) -> Result<Handover, Error> {
         let began = tokio::time::Instant::now();
         let mut wait = self.wait();
         loop {
             let reason = match self.cluster.view().await {
-                Ok(view) if view.leader_name() == old && view.failover.is_none() && began.elapsed() >= STALE => {
+                Ok(view) if view.leader_name() == old && view.failover.is_none() && began.elapsed() >= STALE_READ_WINDOW => {
                     let reason = self.last_refusal(view.leader_member()).await.map(|refusal| refusal.to_string());
                     let reason = reason.unwrap_or_else(|| "the cluster dropped the request; `quoratectl why` shows the reason".to_owned());
                     return Err(Error::new(ErrorKind::Failed, reason));
@@ -309,7 +310,7 @@ impl Session<'_> {
         }
     }
 
-    /// What a slow planned stop of the member is waiting for.
+    /// Returns the step that a slow planned stop of the member is waiting for.
     pub(crate) async fn preparation(self, member: &Member) -> Option<String> {
         Status(&self.status(member).await.ok()?).preparing_stop().map(printable)
     }
@@ -319,12 +320,12 @@ impl Session<'_> {
         self.preparation(leader).await.is_some()
     }
 
-    /// What the journal adds to the `error` with which an agent has responded to `request`.
+    /// Returns the journal's details on the `error` with which an agent has responded to `request`.
     pub(crate) async fn explain_refusal(self, view: &ClusterView, request: &Request, error: &Error) -> Option<String> {
         if !matches!(error.status, Some(412 | 503)) {
             return None;
         }
-        let refusal = self.last_refusal(addressee(view, request).as_ref()).await?;
+        let refusal = self.last_refusal(recipient(view, request).as_ref()).await?;
         // The agent has refused before the request reached the store, or has responded with the journal's text.
         if refusal.what.ends_with(&error.message) {
             return Some(refusal.candidates.join("; ")).filter(|reasons| !reasons.is_empty());

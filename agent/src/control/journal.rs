@@ -10,17 +10,17 @@ use serde_json::Value;
 use super::agents::{self, Agents};
 use super::preflight::printable;
 
-/// The timeout of a request.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of a request for a journal.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The journal of a member. `endpoint` may have a query.
+/// Fetches the journal of `member`. `endpoint` may include a query string.
 pub(crate) async fn read(agents: &dyn Agents, member: &Member, endpoint: &str) -> Result<Value, String> {
     let url = agents::url(member, Some(endpoint)).map_err(|unreachable| unreachable.to_string())?;
-    let answer = agents::get_within(agents, &url, PATIENCE)
+    let response = agents::get_within(agents, &url, REQUEST_TIMEOUT)
         .await
-        .map_err(|_| format!("no response within {} seconds", PATIENCE.as_secs()))?
+        .map_err(|_| format!("no response within {} seconds", REQUEST_TIMEOUT.as_secs()))?
         .map_err(|unreachable| unreachable.to_string())?;
-    let journal: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+    let journal: Value = serde_json::from_str(&response.text).unwrap_or_default();
     if journal["entries"].is_array() { Ok(journal) } else { Err("its agent keeps no journal".to_owned()) }
 }
 
@@ -43,9 +43,9 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The latest entry of `journal` about a switchover or failover request, if that is a refusal.
+/// Returns the latest entry of `journal` about a switchover or failover request, if that entry is a refusal.
 pub(super) fn last_refusal(journal: &Value) -> Option<Refusal> {
-    // A repeated entry keeps its place, and only its last time changes.
+    // A repeated entry keeps its position and only updates `last_time`, so the last entry need not be the latest.
     let entries = journal["entries"].as_array()?.iter();
     let last = entries.filter(|entry| is_about_request(entry)).max_by_key(|entry| entry["last_time"].as_str())?;
     if last["rule"] == Rule::RequestAccepted.name() || last["rule"] == Rule::RaceWon.name() {
@@ -62,16 +62,16 @@ pub(super) fn last_refusal(journal: &Value) -> Option<Refusal> {
 }
 
 fn is_about_request(entry: &Value) -> bool {
-    // That rule also records mistakes in the dynamic configuration.
+    // This rule also records errors in the dynamic configuration, so the text must be checked too.
     if entry["rule"] == Rule::RequestRefused.name() {
         return entry["what"].as_str().is_some_and(|what| what.starts_with("rejected a "));
     }
-    // Without a leader, the candidate judges the request in its election.
+    // Without a leader, the candidate evaluates the request during its election.
     let is_election = entry["facts"]["requested_candidate"].is_string() || entry["rule"] == Rule::RaceWon.name();
     is_election || entry["rule"].as_str().is_some_and(|rule| rule.starts_with("request."))
 }
 
-/// The name of the agent of the configuration file and the members that it last saw, if it belongs to the cluster `scope`.
+/// Returns the name of the local agent and the members that it last saw, if that agent belongs to the cluster `scope`.
 pub(crate) async fn members_of_own_agent(agents: &dyn Agents, scope: &str) -> Option<(String, Vec<Member>)> {
     let own_url = agents.own_url()?;
     let journal = read(agents, &member_at("", &own_url), "journal?limit=0").await.ok()?;

@@ -10,8 +10,9 @@ use super::error::{Error, ErrorKind};
 use super::session::{POLL, Session};
 use crate::format::status_json::Status;
 
-/// A member that spends this long without data and without a running copy has failed to clone. It is brief after a successful copy.
-const WITHOUT_DATA: Duration = Duration::from_secs(30);
+/// A member that spends this long without data and without a running copy has failed to clone. After a successful copy, a member is in
+/// that state only briefly.
+const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The conditions of a restart. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,12 +25,12 @@ pub struct Restart {
 }
 
 impl Restart {
-    /// Only if a changed parameter waits for a restart.
+    /// Restarts only if a changed parameter requires a restart.
     pub fn if_pending(self) -> Self {
         Self { pending: true, ..self }
     }
 
-    /// Only if the running server is older than `version`, such as `17.4`.
+    /// Restarts only if the running server is older than `version`, such as `17.4`.
     pub fn if_older_than(self, version: impl Into<String>) -> Self {
         Self { older_than: Some(version.into()), ..self }
     }
@@ -40,7 +41,7 @@ impl Restart {
     }
 }
 
-/// How to reinitialize a replica.
+/// The options for reinitializing a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use]
@@ -67,11 +68,11 @@ impl Reinitialize {
 pub enum Reloaded {
     /// The agent has applied its files.
     Applied,
-    /// The agent will read its files and does not report the result: it is Patroni or an older Quorate.
+    /// The agent will reload its files, but does not report the result, because it is Patroni or an older Quorate.
     Scheduled,
 }
 
-/// The `server_version` of `X.Y` since 10, or of `X.Y.Z` before.
+/// Converts a version to the number in `server_version`. The format is `X.Y` since PostgreSQL 10, and `X.Y.Z` before.
 pub(crate) fn version_number(version: &str) -> Result<u64, Error> {
     let parts: Option<Vec<u32>> = version.split('.').map(|part| part.trim().parse().ok()).collect();
     let problem = match parts.as_deref() {
@@ -83,19 +84,19 @@ pub(crate) fn version_number(version: &str) -> Result<u64, Error> {
     Err(Error::new(ErrorKind::Invalid, problem))
 }
 
-/// How far a member is from running its new server.
+/// A member's progress towards running its new server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     Running,
-    /// It copies the data, which has no time limit.
+    /// The member is copying the data, which has no time limit.
     Copying,
-    /// PostgreSQL stops, or replays WAL.
+    /// PostgreSQL is stopping or replaying WAL, or the agent is removing or syncing data.
     Working,
     Waiting,
     Failed(&'static str),
 }
 
-/// Judges the statuses of a member that restarts or reinitializes its server.
+/// Evaluates the successive statuses of a member that restarts or reinitializes its server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NewServer {
     /// The start time of the server that must be replaced.
@@ -106,13 +107,13 @@ pub(crate) struct NewServer {
 }
 
 impl NewServer {
-    /// For a member that had the status `before` when it was asked to reinitialize.
+    /// Creates the tracker for a reinitialization. `before` is the member's status before the request.
     pub(crate) fn replacing(before: &Value) -> Self {
         let former_start = Some(before["postmaster_start_time"].clone()).filter(|time| !time.is_null());
         Self { former_start, may_show_former_failure: Status(before).has_failed_to_start(), without_data: Duration::ZERO }
     }
 
-    /// Takes the next `status`, which was requested `interval` after the last.
+    /// Evaluates the next `status`, which was requested `interval` after the previous one.
     pub(crate) fn observe(&mut self, status: &Value, interval: Duration) -> Progress {
         let state = Status(status).state().parse();
         if matches!(state, Ok(ServerState::CreatingReplica)) {
@@ -120,7 +121,7 @@ impl NewServer {
             return Progress::Copying;
         }
         let is_without_data = status["role"] == Role::Uninitialized.as_str();
-        // Removing the former data, or syncing the copy, takes as long as the data needs.
+        // The time to remove the old data or to sync the copy depends on the data size, so it does not count towards the timeout.
         if is_without_data && Status(status).has_task() {
             return Progress::Working;
         }
@@ -134,7 +135,7 @@ impl NewServer {
             Ok(ServerState::StartFailed | ServerState::RestartFailed) if !self.may_show_former_failure => {
                 Progress::Failed("could not start PostgreSQL; read its log")
             }
-            _ if self.without_data >= WITHOUT_DATA => Progress::Failed("could not copy the data, and keeps trying; read its log"),
+            _ if self.without_data >= NO_DATA_TIMEOUT => Progress::Failed("could not copy the data, and keeps trying; read its log"),
             Ok(ServerState::Stopping | ServerState::Starting) => Progress::Working,
             _ => Progress::Waiting,
         }
@@ -175,15 +176,15 @@ impl Session<'_> {
         }
     }
 
-    pub(crate) async fn request_reinitialize(self, member: &Member, how: Reinitialize) -> Result<(), Error> {
-        let body = json!({ "force": how.force, "from_leader": how.from_leader });
+    pub(crate) async fn request_reinitialize(self, member: &Member, options: Reinitialize) -> Result<(), Error> {
+        let body = json!({ "force": options.force, "from_leader": options.from_leader });
         self.send(member, Method::POST, "reinitialize", Some(&body)).await.map(drop)
     }
 
     /// Reinitializes the member and waits until its new server runs.
-    pub(super) async fn reinitialize(self, member: &Member, how: Reinitialize) -> Result<(), Error> {
+    pub(super) async fn reinitialize(self, member: &Member, options: Reinitialize) -> Result<(), Error> {
         let before = self.status(member).await?;
-        self.request_reinitialize(member, how).await?;
+        self.request_reinitialize(member, options).await?;
         self.await_server(member, NewServer::replacing(&before)).await
     }
 
@@ -210,10 +211,10 @@ impl Session<'_> {
         }
     }
 
-    /// Has the member's agent read its files again. With `wait`, an agent that can do so reports the result.
+    /// Makes the member's agent reload its files. With `wait`, an agent that supports it reports the result.
     pub(crate) async fn reload(self, member: &Member, wait: bool) -> Result<Reloaded, Error> {
-        let answer = self.send(member, Method::POST, if wait { "reload?wait=true" } else { "reload" }, None).await?;
-        Ok(if answer.status == 202 { Reloaded::Scheduled } else { Reloaded::Applied })
+        let response = self.send(member, Method::POST, if wait { "reload?wait=true" } else { "reload" }, None).await?;
+        Ok(if response.status == 202 { Reloaded::Scheduled } else { Reloaded::Applied })
     }
 }
 
@@ -221,9 +222,9 @@ impl Session<'_> {
 mod tests {
     use super::*;
 
-    /// Each row is the status before the request, the statuses after it, and the verdict on the last.
+    /// Each row has the status before the request, the statuses after it, and the expected result for the last one.
     #[test]
-    fn only_a_new_running_server_completes_a_reinitialization() {
+    fn reinitialization_completes_only_when_new_server_runs() {
         let running =
             |start: &str, task: Option<&str>| json!({"state": "running", "postmaster_start_time": start, "quorate": {"task": task}});
         let state = |state: &str| json!({"state": state, "role": "replica"});
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_have_two_numbers_since_10_and_three_before() {
+    fn version_has_two_parts_since_10_and_three_before() {
         for (good, number) in [("10.1", 100_001), ("17.0", 170_000), ("9.5.2", 90_502)] {
             assert_eq!(version_number(good).ok(), Some(number), "{good}");
         }

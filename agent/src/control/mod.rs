@@ -12,7 +12,7 @@
 //! # }
 //! ```
 
-// `Client` and `quoratectl` both run `Session`. The former waits for the result; the latter adds prompts and output.
+// `Client` and `quoratectl` both run operations through `Session`. `Client` waits for the result; `quoratectl` adds prompts and output.
 
 pub(crate) mod agents;
 mod backup;

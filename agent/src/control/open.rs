@@ -17,7 +17,7 @@ pub(crate) async fn store(config: &LocalConfig, scope: &str, group: Option<u32>)
     stores::open_for(Purpose::Tool, &store, group, timing, Arc::new(BootClock)).await.map_err(|error| unusable(&error.into()))
 }
 
-/// The error for a configuration that cannot be used. That no store is configured at all has two lines of its own.
+/// Converts a configuration error. The two-line message for a missing store is passed on without a key or a location.
 pub(crate) fn unusable(error: &ConfigError) -> Error {
     match error {
         ConfigError::Key(error) if error.key.is_empty() => Error::new(ErrorKind::Settings, &error.problem),

@@ -1,4 +1,4 @@
-//! Starts, confirms and watches a major upgrade or a restore. The agents carry it out, with or without this client.
+//! Starts, confirms and watches a major upgrade or a restore. The agents complete the operation even if this client exits.
 
 use std::time::Duration;
 
@@ -15,27 +15,27 @@ use super::preflight::diagnostics;
 use super::session::{Session, Wait, leader_first};
 use crate::format::status_json::config_of;
 
-/// The time limit of a request that only reads or writes the record.
-const REQUEST: Duration = Duration::from_secs(60);
+/// The timeout of a request that only reads or writes the operation's record.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the members get to return to service after a rollback.
-const RECOVERY: Duration = Duration::from_secs(90);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A standby that has started usually streams within this time.
-const CONNECT: Duration = Duration::from_secs(5);
+const STREAMING_GRACE: Duration = Duration::from_secs(5);
 
-/// The time limit of a request for the progress, and the range of the interval between two.
-const PROGRESS_REQUEST: Duration = Duration::from_secs(10);
-const FASTEST_PROGRESS: Duration = Duration::from_secs(1);
-const SLOWEST_PROGRESS: Duration = Duration::from_secs(30);
+/// The timeout of a progress request, and the bounds of the interval between two such requests.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
-const EMPTIED: &str = "the unlogged tables were emptied, because the primary has started in recovery or was replaced";
+const UNLOGGED_TABLES_EMPTIED: &str = "the unlogged tables were emptied, because the primary has started in recovery or was replaced";
 
 /// Receives the operation at each change of its phase.
 pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
 
 impl Session<'_> {
-    /// The cluster, and its current or last operation.
+    /// Returns the view of the cluster, and its current or last operation.
     pub(crate) async fn operation(self) -> Result<(ClusterView, Option<Operation>), Error> {
         let loaded = self.cluster.dcs.load_with_operation(self.cluster.deadline()).await;
         let (view, key) = loaded.map_err(|error| self.cluster.store_error(&error))?;
@@ -43,13 +43,16 @@ impl Session<'_> {
         Ok((view, Operation::read(&key).map_err(|message| Error::new(ErrorKind::Store, message))?))
     }
 
-    /// Sends a request to the first agent that responds. Each of these requests may be repeated.
+    /// Sends `POST /operation/{route}` to each agent in turn, leader first, until one accepts or refuses it. Each request is
+    /// safe to repeat.
     pub(super) async fn ask<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
-        let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST)), ..self } };
+        let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST_TIMEOUT)), ..self } };
         let mut failure = Error::new(ErrorKind::Unreachable, format!("no agent of cluster {} is running", self.cluster.name));
         for member in leader_first(&self.cluster.existing_view().await?) {
             failure = match this.send(&member, Method::POST, &format!("operation/{route}"), Some(&body)).await {
-                Ok(answer) => return serde_json::from_str(&answer.text).map_err(|error| Error::new(ErrorKind::Failed, error.to_string())),
+                Ok(response) => {
+                    return serde_json::from_str(&response.text).map_err(|error| Error::new(ErrorKind::Failed, error.to_string()));
+                }
                 Err(error) if error.kind == ErrorKind::Unsupported => {
                     let message = format!("{} runs Patroni or an older agent; upgrade it to this version of Quorate first", member.name);
                     return Err(Error { message, ..error });
@@ -65,18 +68,18 @@ impl Session<'_> {
         self.ask("check", json!(request)).await
     }
 
-    /// Passes on what the leader's agent is doing within a long step, less and less often. It never returns.
+    /// Reports the progress of the leader's agent within a long step, at growing intervals. Never returns.
     pub(crate) async fn follow_progress<T>(self, report: &(dyn Fn(&str) + Sync)) -> T {
-        let this = Self { limit: Some(PROGRESS_REQUEST), ..self };
+        let this = Self { limit: Some(PROGRESS_TIMEOUT), ..self };
         let started = tokio::time::Instant::now();
         let mut last = None;
         loop {
             tokio::time::sleep(progress_interval(started.elapsed())).await;
-            // An older agent has no such route, and an operation survives the loss of an agent.
+            // Errors are ignored: an older agent has no such route, and an operation survives the loss of an agent.
             let Ok(view) = self.cluster.view().await else { continue };
             let Some(leader) = view.leader_member() else { continue };
-            let Ok(answer) = this.send(leader, Method::POST, "operation/progress", Some(&json!({}))).await else { continue };
-            let current: Option<String> = serde_json::from_str(&answer.text).unwrap_or_default();
+            let Ok(response) = this.send(leader, Method::POST, "operation/progress", Some(&json!({}))).await else { continue };
+            let current: Option<String> = serde_json::from_str(&response.text).unwrap_or_default();
             current.iter().filter(|_| current != last).for_each(|text| report(text));
             last = current;
         }
@@ -87,8 +90,8 @@ impl Session<'_> {
         let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) else {
             return self.start_operation(request, observer).await;
         };
-        // The operator has not seen its final result. `start` refuses members that are not back.
-        let members = self.await_members(&last, || self.wait_at_most(RECOVERY)).await;
+        // The operator has not seen the result of the last rollback. Wait for the members, because `start` requires them to be in service.
+        let members = self.await_members(&last, || self.wait_at_most(ROLLBACK_TIMEOUT)).await;
         let loss = self.unlogged_loss(&last, &members).await?.map(|loss| format!("since the earlier {} began, {loss}", last.request));
         let started = match self.acknowledge_rollback(&last).await? {
             Some(damage) => Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request))),
@@ -148,7 +151,7 @@ impl Session<'_> {
             if current.phase > operation.phase && current.phase < goal {
                 observer(&current);
             }
-            // These take as long as the data require, and the agents judge their progress.
+            // The duration of these phases depends on the data size, and the agents monitor their progress.
             let is_long = !matches!(current.phase, Phase::Ready | Phase::Committed | Phase::Starting);
             let is_working = is_long && !view.is_unlocked();
             if is_working || current.phase > operation.phase {
@@ -168,9 +171,10 @@ impl Session<'_> {
         Err(Error::new(ErrorKind::Failed, format!("the {request} {outcome}: {reason}\n{state}")))
     }
 
-    /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.
+    /// Waits for the members after a rollback, and fails with the problems that remain. The running agents have verified their old data by
+    /// then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
-        let members = self.await_members(operation, || self.wait_at_most(RECOVERY)).await;
+        let members = self.await_members(operation, || self.wait_at_most(ROLLBACK_TIMEOUT)).await;
         let loss = self.unlogged_loss(operation, &members).await?;
         let members = match (members, loss) {
             (Ok(_), None) => Ok(()),
@@ -184,7 +188,7 @@ impl Session<'_> {
         }
     }
 
-    /// Returns the damage that the agents have found in the old data.
+    /// Acknowledges the rollback once its result is known, and returns the damage that the agents have found in the old data.
     async fn acknowledge_rollback(self, operation: &Operation) -> Result<Option<String>, Error> {
         let Some(stored) = self.operation().await?.1.filter(|stored| stored.id == operation.id) else {
             return Err(Error::new(ErrorKind::Conflict, "another operation has replaced its record; read the agents' logs for its result"));
@@ -193,23 +197,25 @@ impl Session<'_> {
         // An agent that has not finished may still find damage, which the next command must report.
         let is_verified = stored.members().all(|(_, has_finished)| has_finished);
         if is_verified || !problems.is_empty() {
-            // Without the acknowledgment, the next command only waits again.
+            // A failure is harmless: without the acknowledgment, the next command only waits again.
             let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
         }
         Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
 
-    /// Reads the store again only if the wait for `members` has not seen the primary's timeline.
+    /// Returns a note if the unlogged tables were emptied. Reads the store again only if the wait for `members` did not see the primary's
+    /// timeline.
     async fn unlogged_loss(self, operation: &Operation, members: &Result<Settled, Error>) -> Result<Option<&'static str>, Error> {
         let mut is_emptied = members.as_ref().ok().and_then(|settled| settled.has_emptied_unlogged_tables);
         if is_emptied.is_none() {
             let view = self.cluster.view().await?;
             is_emptied = operation.has_emptied_unlogged_tables(&view);
         }
-        Ok((is_emptied == Some(true)).then_some(EMPTIED))
+        Ok((is_emptied == Some(true)).then_some(UNLOGGED_TABLES_EMPTIED))
     }
 
-    /// Waits until the members are back in service. A clone has no time limit, and the agent judges a shutdown by its progress.
+    /// Waits until the members are back in service. The timeout restarts while a member clones or stops: a clone has no time limit, and the
+    /// agent monitors the progress of a shutdown.
     async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Settled, Error> {
         let mut wait = new_wait();
         loop {
@@ -219,7 +225,7 @@ impl Session<'_> {
                         wait = new_wait();
                     }
                     let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
-                    let delayed = if wait.elapsed() > CONNECT { self.delayed_standbys(&view).await } else { Vec::new() };
+                    let delayed = if wait.elapsed() > STREAMING_GRACE { self.delayed_standbys(&view).await } else { Vec::new() };
                     let Some(reason) = unsettled(&view, &current, &delayed) else {
                         let absent = absent.map(|(name, _)| name.to_owned()).collect();
                         return Ok(Settled { absent, delayed, has_emptied_unlogged_tables: current.has_emptied_unlogged_tables(&view) });
@@ -233,8 +239,8 @@ impl Session<'_> {
         }
     }
 
-    /// The standbys that do not stream because of `recovery_min_apply_delay`. PostgreSQL starts its WAL receiver only when it has
-    /// replayed the local WAL, and a clone's can hold a commit.
+    /// Returns the standbys that do not stream because of `recovery_min_apply_delay`. PostgreSQL starts its WAL receiver only after it has
+    /// replayed the local WAL, and the local WAL of a new clone can contain a commit.
     async fn delayed_standbys(self, view: &ClusterView) -> Vec<MemberName> {
         let is_detached = |member: &&Member| {
             member.record.is_running() && member.record.role() == Some(Role::Replica) && !streams(member) && !member.record.tags.nostream()
@@ -249,24 +255,24 @@ impl Session<'_> {
     }
 }
 
-/// The time between two reports of progress, which grows with the `elapsed` time.
+/// Returns the interval between two progress reports, which grows with the `elapsed` time.
 pub(super) fn progress_interval(elapsed: Duration) -> Duration {
-    (elapsed / 20).clamp(FASTEST_PROGRESS, SLOWEST_PROGRESS)
+    (elapsed / 20).clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL)
 }
 
-/// What the store showed when the members were back in service.
+/// The state of the cluster when the members were back in service.
 #[derive(Default)]
 struct Settled {
-    /// The members whose agents are gone.
+    /// The members whose agents are down.
     absent: Vec<String>,
     /// The standbys that do not stream yet because of `recovery_min_apply_delay`.
     delayed: Vec<MemberName>,
-    /// `None` if another operation has replaced the record.
+    /// Whether the unlogged tables were emptied. `None` if another operation has replaced the record.
     has_emptied_unlogged_tables: Option<bool>,
 }
 
 impl Settled {
-    /// Names the members that the wait has not seen stream.
+    /// Returns a note for each member that was not streaming when the wait ended.
     fn notes(&self) -> Vec<String> {
         let absent = self.absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts"));
         let delayed = self.delayed.iter().map(|name| format!("{name} receives no WAL until its `recovery_min_apply_delay` has passed"));
@@ -289,7 +295,7 @@ fn streams(member: &Member) -> bool {
     member.record.replication_state.as_deref() == Some(STREAMING)
 }
 
-/// Why the cluster is not yet back in service after `operation`. The `delayed` standbys need not stream yet.
+/// Returns the reason why the cluster is not yet back in service after `operation`. The `delayed` standbys need not stream yet.
 fn unsettled(view: &ClusterView, operation: &Operation, delayed: &[MemberName]) -> Option<String> {
     if matches!(operation.request, Request::Rehearse { .. }) {
         let mut cleaning = operation.members().filter(|(name, has_finished)| !has_finished && view.member(&(*name).into()).is_some());
@@ -300,10 +306,10 @@ fn unsettled(view: &ClusterView, operation: &Operation, delayed: &[MemberName]) 
     for (name, has_finished) in operation.members() {
         let Some(member) = view.member(&name.into()) else { continue };
         let is_kept = matches!(&operation.request, Request::Upgrade { keep: Some(keep), .. } if keep == name);
-        let stays_out = member.record.other.contains_key(FORMER_DATA) && (is_kept || !has_succeeded);
+        let stays_stopped = member.record.other.contains_key(FORMER_DATA) && (is_kept || !has_succeeded);
         let needs_no_stream = member.record.tags.nostream() || delayed.contains(&member.name) || !has_succeeded;
         let serves = member.record.is_running() && (is_primary(member) || streams(member) || needs_no_stream);
-        if !(has_finished && (serves || stays_out)) {
+        if !(has_finished && (serves || stays_stopped)) {
             return Some(format!("{name} is not back in service; read its log"));
         }
     }
@@ -317,8 +323,9 @@ fn unsettled(view: &ClusterView, operation: &Operation, delayed: &[MemberName]) 
     let may_confirm = |member: &&Member| streams(member) && !member.record.tags.nosync() && !member.record.tags.nofailover();
     let candidates: Vec<&Member> =
         view.members.iter().filter(may_confirm).filter(|member| member.record.tags.replicatefrom().is_none()).collect();
-    let is_due = has_succeeded && config.synchronous_mode != SyncMode::Off && config.synchronous_node_count > 0 && !candidates.is_empty();
-    (is_due && !view.members.iter().any(|member| streams(member) && view.sync.lists(&member.name)))
+    let needs_sync_standby =
+        has_succeeded && config.synchronous_mode != SyncMode::Off && config.synchronous_node_count > 0 && !candidates.is_empty();
+    (needs_sync_standby && !view.members.iter().any(|member| streams(member) && view.sync.lists(&member.name)))
         .then(|| "no standby is synchronous".to_owned())
 }
 
@@ -327,8 +334,9 @@ mod tests {
     use super::*;
     use crate::ctl::testing::view;
 
+    /// Any other standby must stream. A note names the delayed one.
     #[test]
-    fn only_a_running_delayed_standby_need_not_stream_and_it_is_named() {
+    fn running_delayed_standby_counts_as_back_in_service() {
         let operation = json!({
             "id": 1, "request": {"kind": "upgrade", "to": 18}, "phase": "done", "coordinator": "pg0", "assessment": {},
             "acknowledged": false, "members": {"pg0": "finished", "pg1": "finished"},

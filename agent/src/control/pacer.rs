@@ -1,4 +1,5 @@
-//! Decides when a [stream of changes](super::Changes) reads the store again. It relies on the watch, and polls only where that has gaps.
+//! Decides when a [stream of changes](super::Changes) reads the store again. It relies on the watch, and polls frequently only where the
+//! watch can miss a change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use super::session::Cluster;
 
 /// The interval between two reads while the watch may miss a change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between two reads otherwise. They reveal an outage and a broken watch.
+/// The interval between two reads at all other times. These reads detect an outage or a broken watch.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum pause between two reads, so that a large cluster's updates cause few reads.
 const MIN_PAUSE: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! Asks the members whether an operation or a configuration would work, before anything changes.
+//! Checks with the members whether an operation or a configuration would work, before anything changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,26 +15,26 @@ use crate::check::{Diagnostics, Finding};
 use crate::config::review::{self, Mistake};
 use crate::format::validation_json::Validation;
 
-/// A fresh diagnosis may have to wait for one that is running.
-const DIAGNOSIS: Duration = Duration::from_secs(10);
-const VALIDATION: Duration = Duration::from_secs(5);
+/// The timeout of `GET /diagnostics`. A fresh diagnosis may have to wait for one that is in progress.
+const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(10);
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The review of a proposed dynamic configuration.
 #[derive(Debug)]
 pub(crate) struct Review {
     pub(crate) mistakes: Vec<Mistake>,
     pub(crate) unchecked: Vec<String>,
-    /// The members whose servers have tried the document. They run Quorate.
+    /// The members whose servers have validated the document. These members run Quorate.
     pub(crate) tried_by: Vec<String>,
-    /// Why the servers did not try the document although they could have: the client was denied, or reached no agent.
+    /// The error that prevented validation by the servers: the client was denied access, or reached no agent.
     pub(crate) trial_error: Option<Error>,
 }
 
 impl Session<'_> {
     /// Fails with the first `obstacle` on any of `members`. Patroni and older agents report none.
     pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
-        let answers = join_all(members.iter().map(|member| diagnostics(self.agents, member))).await;
-        for (member, diagnostics) in members.iter().zip(answers) {
+        let responses = join_all(members.iter().map(|member| diagnostics(self.agents, member))).await;
+        for (member, diagnostics) in members.iter().zip(responses) {
             let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), Diagnostics::untried_start);
             untried.iter().for_each(|reason| tracing::warn!("{}: {}", member.name, printable(reason)));
             if let Some(finding) = diagnostics.as_ref().and_then(&obstacle) {
@@ -44,7 +44,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// `error`, with PostgreSQL's reason if `member` cannot start.
+    /// Returns `error`, with PostgreSQL's reason appended if `member` cannot start.
     pub(crate) async fn explained(self, member: &Member, error: Error) -> Error {
         match self.preflight(std::slice::from_ref(member), Diagnostics::restart_obstacle).await {
             Ok(()) => error,
@@ -52,16 +52,16 @@ impl Session<'_> {
         }
     }
 
-    /// Reviews `document`. If `with_servers` is set, each member's PostgreSQL tries it too.
+    /// Reviews `document`. If `with_servers` is set, each member's PostgreSQL validates it too.
     pub(crate) async fn review(self, document: &Map<String, Value>, with_servers: bool) -> Result<Review, Error> {
         let members = if with_servers { self.cluster.view().await?.members } else { Vec::new() };
-        let (asking, body) = (self.at_most(VALIDATION), Value::Object(document.clone()));
-        let answers = join_all(members.iter().map(|member| asking.send(member, Method::POST, "validate", Some(&body)))).await;
-        let trial_error = trial_error(&members, &answers);
+        let (session, body) = (self.at_most(VALIDATION_TIMEOUT), Value::Object(document.clone()));
+        let responses = join_all(members.iter().map(|member| session.send(member, Method::POST, "validate", Some(&body)))).await;
+        let trial_error = trial_error(&members, &responses);
         let tried_by =
-            members.iter().zip(&answers).filter(|(_, answer)| answer.is_ok()).map(|(member, _)| member.name.to_string()).collect();
-        let validations: Vec<Validation> = answers.into_iter().map(validation).collect();
-        // Each text appears once, after the members that report it.
+            members.iter().zip(&responses).filter(|(_, response)| response.is_ok()).map(|(member, _)| member.name.to_string()).collect();
+        let validations: Vec<Validation> = responses.into_iter().map(validation).collect();
+        // Each text appears once, prefixed with the names of the members that report it.
         let merged = |part: fn(&Validation) -> &Vec<String>| {
             let mut reporters = BTreeMap::<&String, Vec<&str>>::new();
             for (member, validation) in members.iter().zip(&validations) {
@@ -78,13 +78,13 @@ impl Session<'_> {
 
 pub(crate) async fn diagnostics(agents: &dyn Agents, member: &Member) -> Option<Diagnostics> {
     let url = format!("{}?fresh=true", agents::url(member, Some("diagnostics")).ok()?);
-    let answer = agents::get_within(agents, &url, DIAGNOSIS).await.ok()?.ok()?;
-    serde_json::from_str(&answer.text).ok()
+    let response = agents::get_within(agents, &url, DIAGNOSTICS_TIMEOUT).await.ok()?.ok()?;
+    serde_json::from_str(&response.text).ok()
 }
 
-fn validation(answer: Result<Answer, Error>) -> Validation {
-    let parsed = match answer {
-        Ok(answer) => serde_json::from_str(&answer.text).ok(),
+fn validation(response: Result<Answer, Error>) -> Validation {
+    let parsed = match response {
+        Ok(response) => serde_json::from_str(&response.text).ok(),
         // The agent could not derive its settings from the document.
         Err(Error { status: Some(422), message, .. }) => Some(Validation { rejected: vec![message], ..Validation::default() }),
         Err(_) => None,
@@ -93,10 +93,10 @@ fn validation(answer: Result<Answer, Error>) -> Validation {
     parsed.unwrap_or_else(|| Validation { unchecked: vec![reason.to_owned()], ..Validation::default() })
 }
 
-/// See [`Review::trial_error`]. A member that is down must not block a change, and neither must Patroni, which has no trial.
-fn trial_error(members: &[Member], answers: &[Result<Answer, Error>]) -> Option<Error> {
+/// Returns the value of [`Review::trial_error`]. A member that is down must not block a change, nor must Patroni, which cannot validate.
+fn trial_error(members: &[Member], responses: &[Result<Answer, Error>]) -> Option<Error> {
     let failures: Vec<(&Member, &Error)> =
-        members.iter().zip(answers).filter_map(|(member, answer)| Some((member, answer.as_ref().err()?))).collect();
+        members.iter().zip(responses).filter_map(|(member, response)| Some((member, response.as_ref().err()?))).collect();
     if let Some((member, error)) = failures.iter().find(|(_, error)| error.kind == ErrorKind::Unauthorized) {
         let message = format!("{} denied the request to try the settings; check the REST credentials: {}", member.name, error.message);
         return Some(Error { message, ..(*error).clone() });

@@ -30,12 +30,12 @@ pub(crate) struct RestClient {
 enum Http {
     /// Built on first use, so commands that only read the store need no valid certificates.
     Own(Box<HttpClientSettings>, tokio::sync::OnceCell<reqwest::Client>),
-    /// That of an agent, which follows its reloads.
+    /// The HTTP client of an agent, which is updated when the agent reloads.
     Shared(Arc<HttpPeers>),
 }
 
 impl RestClient {
-    /// A client with the credentials and certificates of `config`.
+    /// Creates a client with the credentials and certificates of `config`.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! The rolling restart: restarts one member at a time, and waits for the cluster to recover after each.
 //!
-//! The standbys restart first, and the primary then moves by a switchover. If a parameter that standbys must match is being lowered, a
-//! promoted standby would keep the old value. The primary then restarts in place, and the standbys after it. Any other change is
-//! still tried on the standbys first.
+//! The standbys restart first, and then the primary role moves in a switchover. If a parameter that standbys must match is being lowered, a
+//! promoted standby would keep the old value. The primary then restarts in place, and the standbys after it. Any other pending change is
+//! still applied to the standbys first.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,19 +23,19 @@ use crate::check::{self, Diagnostics, Responses};
 use crate::format::status_json::{Status, config_of};
 
 /// How long the cluster may take to be ready before the first step.
-const READY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a rolling restart does next.
+/// The next step of a rolling restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
-    /// It restarts this member.
+    /// Restarts this member.
     Restarting(MemberName),
-    /// It moves the primary away from this member.
+    /// Moves the primary role away from this member.
     SwitchingOver(MemberName),
-    /// It waits for the standbys.
+    /// Waits for the standbys to catch up.
     CatchingUp,
-    /// It restarts the leader in place and first, because a parameter that standbys must match is being lowered.
+    /// Restarts the leader first and in place, because a parameter that standbys must match is being lowered.
     LeaderFirst,
 }
 
@@ -50,13 +50,13 @@ impl fmt::Display for Step {
     }
 }
 
-/// The leader that a rolling restart of `view` begins with.
+/// Returns the leader at the start of a rolling restart, or an error if `view` has none.
 pub(crate) fn first_leader(cluster: &str, view: &ClusterView) -> Result<Member, Error> {
     view.leader_member().cloned().ok_or_else(|| Error::new(ErrorKind::NoLeader, format!("cluster {cluster} has no leader")))
 }
 
 impl Session<'_> {
-    /// Restarts the members of `view`, and returns the leader at the end. An error of `progress` stops the run.
+    /// Restarts the members of `view`, and returns the leader at the end. An error from `progress` stops the run.
     pub(crate) async fn rolling_restart(
         self,
         view: ClusterView,
@@ -81,9 +81,9 @@ struct Run<'a> {
 
 struct Plan<'a> {
     session: Session<'a>,
-    /// How long the standbys may take to catch up. Unless the session has a limit, it starts again whenever they make progress.
+    /// How long the standbys may take to catch up. Unless the session has a limit, this timeout restarts whenever they make progress.
     limit: Duration,
-    /// The members at the start. All of them must come back.
+    /// The members at the start. All of them must return to service.
     members: Vec<Member>,
     leader: Member,
     older_than: Option<u64>,
@@ -92,47 +92,47 @@ struct Plan<'a> {
 
 impl Run<'_> {
     async fn restart_all(&mut self) -> Result<MemberName, Error> {
-        // A refusal would promise that nothing has happened.
+        // A refusal implies that nothing has changed, so it is reported as a failure once a step has begun.
         let outcome = self.run_steps().await;
         outcome.map_err(|error| if self.has_begun && error.is_refusal() { Error { kind: ErrorKind::Failed, ..error } } else { error })
     }
 
     async fn run_steps(&mut self) -> Result<MemberName, Error> {
-        let mut now = self.plan.settle(READY.min(self.plan.limit)).await?;
-        let due: Vec<Member> = self.plan.members.iter().filter(|member| self.plan.is_due(&now, member)).cloned().collect();
+        let mut statuses = self.plan.settle(READY_TIMEOUT.min(self.plan.limit)).await?;
+        let due: Vec<Member> = self.plan.members.iter().filter(|member| self.plan.is_due(&statuses, member)).cloned().collect();
         self.plan.session.preflight(&due, Diagnostics::restart_obstacle).await?;
-        if self.plan.standbys().any(|standby| lowerings(&now, standby).contains(&false))
-            || !lowerings(&now, &self.plan.leader).contains(&true)
+        if self.plan.standbys().any(|standby| lowered_flags(&statuses, standby).contains(&false))
+            || !lowered_flags(&statuses, &self.plan.leader).contains(&true)
         {
-            now = self.restart_standbys(now).await?;
+            statuses = self.restart_standbys(statuses).await?;
         }
-        // Read again: the leader may have noticed a new configuration only now.
+        // Check the leader again, because it may have applied a new configuration in the meantime.
         let leader = self.plan.leader.clone();
-        if self.plan.is_due(&now, &leader) {
+        if self.plan.is_due(&statuses, &leader) {
             self.plan.session.preflight(std::slice::from_ref(&leader), Diagnostics::restart_obstacle).await?;
         }
-        if lowerings(&now, &leader).contains(&true) && self.plan.is_due(&now, &leader) {
+        if lowered_flags(&statuses, &leader).contains(&true) && self.plan.is_due(&statuses, &leader) {
             (self.progress)(Step::LeaderFirst)?;
-            now = self.restart(&leader).await?;
-            now = self.restart_standbys(now).await?;
-        } else if self.plan.is_due(&now, &leader) {
-            now = self.move_leader(&now).await?;
+            statuses = self.restart(&leader).await?;
+            statuses = self.restart_standbys(statuses).await?;
+        } else if self.plan.is_due(&statuses, &leader) {
+            statuses = self.move_leader(&statuses).await?;
         }
-        let is_pending = |member: &&Member| now.of(&member.name).is_some_and(|status| Status(status).flag("pending_restart"));
-        match self.plan.members.iter().filter(is_pending).find(|member| self.plan.is_due(&now, member)) {
+        let is_pending = |member: &&Member| statuses.of(&member.name).is_some_and(|status| Status(status).flag("pending_restart"));
+        match self.plan.members.iter().filter(is_pending).find(|member| self.plan.is_due(&statuses, member)) {
             Some(member) => Err(Error::new(ErrorKind::Failed, format!("{} still has a pending restart", member.name))),
             None => Ok(self.plan.leader.name.clone()),
         }
     }
 
-    async fn restart_standbys(&mut self, mut now: Responses) -> Result<Responses, Error> {
+    async fn restart_standbys(&mut self, mut statuses: Responses) -> Result<Responses, Error> {
         let standbys: Vec<Member> = self.plan.standbys().cloned().collect();
         for standby in standbys {
-            if self.plan.is_due(&now, &standby) {
-                now = self.restart(&standby).await?;
+            if self.plan.is_due(&statuses, &standby) {
+                statuses = self.restart(&standby).await?;
             }
         }
-        Ok(now)
+        Ok(statuses)
     }
 
     async fn restart(&mut self, member: &Member) -> Result<Responses, Error> {
@@ -154,7 +154,7 @@ impl Run<'_> {
         let candidates: Vec<Member> = self.plan.standbys().filter(|standby| !standby.record.tags.nofailover()).cloned().collect();
         session.preflight(&candidates, |node| node.promotion_obstacle(check::promotion_awaits_reload(&cfg))).await?;
         (self.progress)(Step::SwitchingOver(old.name.clone()))?;
-        let wait = Wait::new(READY.min(self.plan.limit));
+        let wait = Wait::new(READY_TIMEOUT.min(self.plan.limit));
         while let Err(reason) = self.plan.has_successor().await {
             wait.again(reason).await?;
         }
@@ -162,10 +162,10 @@ impl Run<'_> {
         let moved = session.hand_over(request, Latitude::None).await.map_err(|error| failed("switchover", &old, error))?;
         self.has_begun = true;
         self.plan.leader = session.member(moved.new_leader.as_str()).await?;
-        let now = self.catch_up().await?;
+        let statuses = self.catch_up().await?;
         // A standby leader steps down without a restart.
         let started = |responses: &Responses| responses.of(&old.name).map(|status| status["postmaster_start_time"].clone());
-        if started(&now) == started(before) { self.restart(&old).await } else { Ok(now) }
+        if started(&statuses) == started(before) { self.restart(&old).await } else { Ok(statuses) }
     }
 
     async fn catch_up(&mut self) -> Result<Responses, Error> {
@@ -181,16 +181,16 @@ impl Plan<'_> {
     }
 
     /// Whether `member` meets the conditions of the restart.
-    fn is_due(&self, now: &Responses, member: &Member) -> bool {
-        now.of(&member.name).map(Status).is_some_and(|status| {
+    fn is_due(&self, statuses: &Responses, member: &Member) -> bool {
+        statuses.of(&member.name).map(Status).is_some_and(|status| {
             let is_old = self.older_than.is_none_or(|version| status.server_version().is_none_or(|running| running < version));
             is_old && (!self.restart.pending || status.flag("pending_restart"))
         })
     }
 
     async fn has_successor(&self) -> Result<(), String> {
-        let (view, now) = self.observe().await?;
-        let eligible = forecast_from(&view, &config_of(&view), &self.session.cluster.name, &now.reports()).eligible();
+        let (view, statuses) = self.observe().await?;
+        let eligible = forecast_from(&view, &config_of(&view), &self.session.cluster.name, &statuses.reports()).eligible();
         if eligible > 0 { Ok(()) } else { Err("no standby can take over; `quoratectl check` shows why".to_owned()) }
     }
 
@@ -204,31 +204,31 @@ impl Plan<'_> {
             if let Some(obstacle) = observed.as_ref().ok().and_then(|(view, _)| self.obstacle(view)) {
                 return Err(obstacle);
             }
-            let status = |member: &Member| observed.as_ref().ok().and_then(|(_, now)| now.of(&member.name)).map(Status);
+            let status = |member: &Member| observed.as_ref().ok().and_then(|(_, statuses)| statuses.of(&member.name)).map(Status);
             if let Some(member) = self.members.iter().find(|member| status(member).is_some_and(Status::has_failed_to_start)) {
                 let error = Error::new(ErrorKind::Failed, format!("{} is in the state `start failed`", member.name));
                 return Err(self.session.explained(member, error).await);
             }
-            let settled = observed.and_then(|(_, now)| {
-                let goal = *goal.get_or_insert(running(&now, &self.leader.name)?.received());
+            let settled = observed.and_then(|(_, statuses)| {
+                let goal = *goal.get_or_insert(running(&statuses, &self.leader.name)?.received());
                 let positions =
-                    self.standbys().filter_map(|standby| now.of(&standby.name)).map(|status| Status(status).replayed().min(goal));
+                    self.standbys().filter_map(|standby| statuses.of(&standby.name)).map(|status| Status(status).replayed().min(goal));
                 let total = Some(positions.map(u128::from).sum::<u128>());
                 if self.session.limit.is_none() && total > replayed {
                     replayed = total;
                     wait = Wait::new(limit);
                 }
-                self.standbys().try_for_each(|standby| has_caught_up(standby, running(&now, &standby.name)?, goal))?;
-                Ok(now)
+                self.standbys().try_for_each(|standby| has_caught_up(standby, running(&statuses, &standby.name)?, goal))?;
+                Ok(statuses)
             });
             match settled {
-                Ok(now) => return Ok(now),
+                Ok(statuses) => return Ok(statuses),
                 Err(reason) => wait.again(reason).await?,
             }
         }
     }
 
-    /// What ends the run at once.
+    /// Returns an error if the state of the cluster must abort the run immediately.
     fn obstacle(&self, view: &ClusterView) -> Option<Error> {
         if config_of(view).pause {
             return Some(Error::new(ErrorKind::Paused, "the cluster is in maintenance mode"));
@@ -242,8 +242,8 @@ impl Plan<'_> {
 
     async fn observe(&self) -> Result<(ClusterView, Responses), String> {
         let view = self.session.cluster.view().await.map_err(|error| error.message)?;
-        let now = check::statuses(&targets(&view), |url| get(self.session.agents, url)).await;
-        Ok((view, now))
+        let statuses = check::statuses(&targets(&view), |url| get(self.session.agents, url)).await;
+        Ok((view, statuses))
     }
 }
 
@@ -251,14 +251,14 @@ fn failed(action: &str, member: &Member, error: Error) -> Error {
     Error { message: format!("the {action} of {} failed: {}", member.name, error.message), ..error }
 }
 
-fn running<'a>(now: &'a Responses, member: &MemberName) -> Result<Status<'a>, String> {
-    let status = now.of(member).map(Status).ok_or_else(|| format!("{member} does not respond"))?;
+fn running<'a>(statuses: &'a Responses, member: &MemberName) -> Result<Status<'a>, String> {
+    let status = statuses.of(member).map(Status).ok_or_else(|| format!("{member} does not respond"))?;
     if status.is_running() { Ok(status) } else { Err(format!("{member} is in the state `{}`", status.state())) }
 }
 
 fn has_caught_up(standby: &Member, status: Status<'_>, goal: u64) -> Result<(), String> {
     let (name, tags) = (&standby.name, &standby.record.tags);
-    // A standby that restores from the archive is always behind. One that never leads may delay its replay, and stream only afterwards.
+    // A standby that restores from the archive is always behind. A `nofailover` standby may delay its replay, and stream only afterwards.
     match tags.nostream() || tags.nofailover() {
         false if !status.is_streaming() => Err(format!("{name} does not stream")),
         false if status.replayed() < goal => Err(format!("{name} has not caught up")),
@@ -266,11 +266,11 @@ fn has_caught_up(standby: &Member, status: Status<'_>, goal: u64) -> Result<(), 
     }
 }
 
-/// For each change that `member` waits for, whether it lowers a parameter that standbys must match.
-fn lowerings(now: &Responses, member: &Member) -> Vec<bool> {
+/// Returns, for each pending parameter change of `member`, whether it lowers a parameter that standbys must match.
+fn lowered_flags(statuses: &Responses, member: &Member) -> Vec<bool> {
     let lowers = |(name, old, new)| {
         let numbers = values::int(new, None).zip(values::int(old, None));
         AT_LEAST_THE_PRIMARYS.iter().any(|(known, _)| *known == name) && numbers.is_some_and(|(new, old)| new < old)
     };
-    now.of(&member.name).into_iter().flat_map(|status| Status(status).pending()).map(lowers).collect()
+    statuses.of(&member.name).into_iter().flat_map(|status| Status(status).pending()).map(lowers).collect()
 }

@@ -1,4 +1,4 @@
-//! What every request to a cluster needs: the cluster's store, its agents, and a way to wait.
+//! The context that all operations on a cluster share: its store, its agents, and the timeouts for requests and waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::format::python;
 /// The interval between two checks of a condition.
 pub(super) const POLL: Duration = Duration::from_millis(200);
 /// The timeout of a status request.
-const STATUS: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two liveness probes of an agent that is working on a request.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long those probes may go without a response before the agent counts as unreachable.
@@ -28,14 +28,14 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one step may take, unless the caller sets a limit.
 pub(crate) const STEP: Duration = Duration::from_secs(600);
 
-/// One cluster, opened.
+/// An open connection to the store of one cluster.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// The Citus group, or that there is no Citus.
+    /// The Citus group; `None` without Citus.
     pub group: Option<u32>,
-    /// Its store.
+    /// The client of the cluster's store.
     pub dcs: Arc<dyn Dcs>,
     pub(super) settings: Settings,
     /// The engine that `dcs` belongs to, if any.
@@ -63,7 +63,7 @@ impl Cluster {
         }
     }
 
-    /// The deadline for one store operation.
+    /// Returns the deadline for one store operation.
     pub fn deadline(&self) -> Deadline {
         Deadline::after(self.settings.patience().min(self.timeout))
     }
@@ -72,14 +72,14 @@ impl Cluster {
         self.view_by(self.deadline()).await
     }
 
-    /// The view, unless the store has no cluster of this name.
+    /// Returns the view, or an error if the store has no cluster of this name.
     pub(crate) async fn existing_view(&self) -> Result<ClusterView, Error> {
         let view = self.view().await?;
         self.check_exists(&view)?;
         Ok(view)
     }
 
-    /// Fails if `view` has none of the keys that only a cluster has. An election of this name has just a leader.
+    /// Fails if `view` has none of the keys that only a cluster has. A plain leader election with the same name has only a leader key.
     pub(crate) fn check_exists(&self, view: &ClusterView) -> Result<(), Error> {
         if view.initialize.is_some() || view.config.is_some() || !view.members.is_empty() {
             return Ok(());
@@ -99,7 +99,7 @@ impl Cluster {
         Ok(view)
     }
 
-    /// An engine's watch does not report the writes of its own client.
+    /// Wakes the engine after a write, because its watch does not report the writes of its own client.
     pub(super) fn wake_engine(&self) {
         self.engine.iter().for_each(EngineHandle::wake);
     }
@@ -119,13 +119,13 @@ pub(crate) struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Sends a request to the member's agent. An error status is an error.
+    /// Sends a request to the member's agent. Returns an error for any status other than 2xx.
     pub(super) async fn send(self, member: &Member, method: Method, endpoint: &str, body: Option<&Value>) -> Result<Answer, Error> {
         self.send_probing(member, method, endpoint, body, PROBE_TIMEOUT).await
     }
 
-    /// Like [`Session::send`]. A request can take minutes, and a frozen agent keeps the connection open, so only liveness probes tell
-    /// the two apart. The agent is unreachable once they get no response for `probe_timeout`.
+    /// Like [`Session::send`]. A request can take minutes, and a frozen agent keeps the connection open, so only liveness probes
+    /// distinguish a slow agent from a frozen one. The agent is unreachable once the probes get no response for `probe_timeout`.
     pub(super) async fn send_probing(
         self,
         member: &Member,
@@ -138,16 +138,17 @@ impl Session<'_> {
         let liveness_url = agents::url(member, Some("liveness"))?;
         self.agents.locate(&url).await;
         let limit = self.limit.unwrap_or(Duration::MAX);
-        let late = |_| Error::new(ErrorKind::Unfinished, format!("no response within {} s; it may still be in progress", limit.as_secs()));
-        let answer = tokio::select! {
+        let timed_out =
+            |_| Error::new(ErrorKind::Unfinished, format!("no response within {} s; it may still be in progress", limit.as_secs()));
+        let response = tokio::select! {
             biased;
-            answer = timeout(limit, self.agents.call(method, &url, body)) => answer.map_err(late)??,
+            response = timeout(limit, self.agents.call(method, &url, body)) => response.map_err(timed_out)??,
             () = self.until_unresponsive(&liveness_url, probe_timeout) => {
                 let problem = format!("{url}: the agent has not responded to any probe for {} s", probe_timeout.as_secs());
                 return Err(Error::new(ErrorKind::Unreachable, problem));
             }
         };
-        if (200..300).contains(&answer.status) { Ok(answer) } else { Err(answer.into()) }
+        if (200..300).contains(&response.status) { Ok(response) } else { Err(response.into()) }
     }
 
     /// Returns when requests for `url` have had no response, of any status, for `probe_timeout`.
@@ -165,12 +166,12 @@ impl Session<'_> {
         }
     }
 
-    /// The member's `GET /patroni`.
+    /// Returns the member's response to `GET /patroni`.
     pub(crate) async fn status(self, member: &Member) -> Result<Value, Error> {
         let unreachable = |reason: &str| Error::new(ErrorKind::Unreachable, reason);
-        let answer = agents::get_within(self.agents, &agents::url(member, Some("patroni"))?, STATUS).await;
-        let answer = answer.map_err(|_| unreachable("its agent does not respond"))??;
-        let status = serde_json::from_str(&answer.text).ok().filter(|status: &Value| status["state"].is_string());
+        let response = agents::get_within(self.agents, &agents::url(member, Some("patroni"))?, STATUS_TIMEOUT).await;
+        let response = response.map_err(|_| unreachable("its agent does not respond"))??;
+        let status = serde_json::from_str(&response.text).ok().filter(|status: &Value| status["state"].is_string());
         status.ok_or_else(|| unreachable("its response has no `state` field"))
     }
 
@@ -178,18 +179,18 @@ impl Session<'_> {
         Wait::new(self.limit.unwrap_or(STEP))
     }
 
-    /// A wait of `limit`, or of the session's limit if that is shorter.
+    /// Starts a wait that times out after `limit`, or after the session's limit if that is shorter.
     pub(super) fn wait_at_most(self, limit: Duration) -> Wait {
         self.at_most(limit).wait()
     }
 
-    /// The same session with `limit`, unless its own is shorter.
+    /// Returns this session with its limit reduced to at most `limit`.
     pub(super) fn at_most(self, limit: Duration) -> Self {
         Self { limit: Some(self.limit.map_or(limit, |own| own.min(limit))), ..self }
     }
 }
 
-/// Paces the checks of a condition, and ends them after a time limit.
+/// The poll interval and the timeout of a loop that waits for a condition.
 #[derive(Debug)]
 pub(crate) struct Wait {
     limit: Duration,
@@ -215,14 +216,14 @@ impl Wait {
     }
 }
 
-/// The configured `loop_wait` in seconds, for messages. Agents use a shorter one if `ttl` requires it.
+/// Returns the configured `loop_wait` in seconds. Agents use a shorter one if `ttl` requires it.
 pub fn loop_wait(view: &ClusterView) -> u32 {
-    const USUAL: u32 = 10;
+    const DEFAULT: u32 = 10;
     let configured = view.config.as_ref().and_then(|config| config.data.as_ref()?.get("loop_wait"));
-    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
+    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(DEFAULT)
 }
 
-/// The holder of the lock; one without data if its member key is gone.
+/// Returns the lock holder. Its record is empty if its member key is missing.
 pub fn leader(view: &ClusterView) -> Option<Member> {
     let leader = view.leader.as_ref()?;
     let bare = || Member {
@@ -234,7 +235,7 @@ pub fn leader(view: &ClusterView) -> Option<Member> {
     Some(view.leader_member().cloned().unwrap_or_else(bare))
 }
 
-/// The members that have a REST address, leader first.
+/// Returns the members that have a REST address, leader first.
 pub fn leader_first(view: &ClusterView) -> Vec<Member> {
     let reachable = |member: &&Member| member.record.api_url.is_some();
     let leads = |member: &Member| Some(&member.name) == view.leader_name();

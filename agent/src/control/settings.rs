@@ -17,9 +17,9 @@ pub struct Settings {
     pub scope: Option<String>,
     /// Whether there is a complete `citus` section.
     pub citus: bool,
-    /// The configured group.
+    /// The configured Citus group.
     pub citus_group: Option<u32>,
-    /// `retry_timeout`.
+    /// The timeout of a retried store operation.
     pub retry_timeout: Duration,
     /// The configured store and its servers, for messages.
     pub servers: String,
@@ -51,13 +51,13 @@ impl Settings {
         }
     }
 
-    /// How long one store operation may take.
+    /// Returns the timeout of one store operation, which is twice `retry_timeout`.
     pub fn patience(&self) -> Duration {
         self.retry_timeout * 2
     }
 }
 
-/// The store and its servers as they were configured, for messages.
+/// Describes the configured store and its servers, for messages.
 pub(crate) fn servers(tree: &Map<String, Value>, sections: &[&str]) -> String {
     let Some((name, section)) = sections.iter().find_map(|&name| Some((name, tree.get(name)?))) else {
         return "no store is configured".to_owned();

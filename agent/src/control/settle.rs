@@ -1,6 +1,6 @@
 //! Waits until the members have applied and published a change, so that the next call sees its effect.
 //!
-//! A member whose agent stays silent is not awaited. It applies the stored configuration when it starts.
+//! The client does not wait for a member whose agent does not respond. That agent applies the stored configuration when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,11 +14,11 @@ use super::error::{Error, ErrorKind};
 use super::session::{Session, loop_wait};
 use crate::format::status_json::Status;
 
-/// The time that a member may take beyond two cycles.
-const ALLOWANCE: Duration = Duration::from_secs(30);
+/// The time that a member may take in addition to two HA cycles.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// How long a member is polled again after a status request has failed.
-const SILENCE_LIMIT: Duration = Duration::from_secs(3);
+/// How long the client keeps polling a member whose status requests fail.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How to treat agents that do not report which configuration they have applied: Patroni and Quorate 0.1.1 or older.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,18 +29,18 @@ pub(crate) enum OtherAgents {
 }
 
 impl OtherAgents {
-    /// The choice before a restart that has the condition `if_pending`. Only a member without a pending restart could be skipped wrongly.
+    /// Returns the policy before a restart with `if_pending`. Only a member without a pending restart could be skipped wrongly.
     pub(super) fn before_pending_restart(members: &[Member]) -> Self {
         if members.iter().all(|member| member.record.pending_restart.is_some()) { Self::Ignore } else { Self::Await }
     }
 }
 
-/// What is known about the members' handling of the stored configuration.
+/// The state of a wait for the members to apply the stored configuration.
 struct ConfigWait {
     others: OtherAgents,
     /// The times at which each agent that reports no revision has read the store.
     store_reads: BTreeMap<MemberName, BTreeSet<u64>>,
-    /// Why a member will not apply it soon, for each such member.
+    /// A message for each member that has rejected or deferred the configuration.
     unapplied: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ impl ConfigWait {
         let Some(last_read) = status.last_store_read().filter(|_| self.others == OtherAgents::Await) else {
             return true;
         };
-        // The first read may predate the write. The second finds the configuration, and its cycle has ended by the third.
+        // The first read may predate the write. The second read sees the configuration, and the third shows that this cycle has ended.
         let reads = self.store_reads.entry(member.name.clone()).or_default();
         reads.insert(last_read);
         reads.len() >= 3 && publishes_pending_restart(member, status)
@@ -84,7 +84,7 @@ impl Session<'_> {
         if unapplied.is_empty() { Ok(()) } else { Err(Error::new(ErrorKind::Unfinished, unapplied.join("; "))) }
     }
 
-    /// Like [`Session::await_config`], but returns a sentence about each member that has rejected or deferred the configuration.
+    /// Like [`Session::await_config`], but returns a message for each member that has rejected or deferred the configuration.
     pub(super) async fn settle_config(self, names: &[String], others: OtherAgents) -> Result<Vec<String>, Error> {
         let mut wait = ConfigWait { others, store_reads: BTreeMap::new(), unapplied: Vec::new() };
         let problem = "has not applied the configuration; read its log";
@@ -104,7 +104,7 @@ impl Session<'_> {
         }
     }
 
-    /// Polls each member until `is_done` has held for it once, or it has been silent for [`SILENCE_LIMIT`].
+    /// Polls each member until `is_done` has returned true for it once, or it has not responded for [`UNRESPONSIVE_TIMEOUT`].
     async fn await_each(
         self,
         names: &[String],
@@ -112,10 +112,10 @@ impl Session<'_> {
         mut is_done: impl FnMut(&ClusterView, &Member, Status<'_>) -> bool + Send,
     ) -> Result<(), Error> {
         let mut view = self.cluster.view().await?;
-        let wait = self.wait_at_most(ALLOWANCE + 2 * Duration::from_secs(loop_wait(&view).into()));
+        let wait = self.wait_at_most(GRACE_PERIOD + 2 * Duration::from_secs(loop_wait(&view).into()));
         let mut awaited: Vec<MemberName> = view.members.iter().map(|member| member.name.clone()).collect();
         awaited.retain(|member| names.is_empty() || names.iter().any(|name| member == name.as_str()));
-        let mut silent_since = BTreeMap::<MemberName, Instant>::new();
+        let mut unresponsive_since = BTreeMap::<MemberName, Instant>::new();
         loop {
             let members: Vec<&Member> = awaited.iter().filter_map(|name| view.member(name)).collect();
             let statuses = join_all(members.iter().map(|member| self.status(member))).await;
@@ -123,10 +123,10 @@ impl Session<'_> {
             for (member, status) in members.into_iter().zip(statuses) {
                 let is_awaited = match status {
                     Ok(status) => {
-                        silent_since.remove(&member.name);
+                        unresponsive_since.remove(&member.name);
                         !is_done(&view, member, Status(&status))
                     }
-                    Err(_) => silent_since.entry(member.name.clone()).or_insert_with(Instant::now).elapsed() < SILENCE_LIMIT,
+                    Err(_) => unresponsive_since.entry(member.name.clone()).or_insert_with(Instant::now).elapsed() < UNRESPONSIVE_TIMEOUT,
                 };
                 if is_awaited {
                     awaited.push(member.name.clone());
@@ -135,9 +135,9 @@ impl Session<'_> {
             if awaited.is_empty() {
                 return Ok(());
             }
-            match awaited.iter().find(|name| !silent_since.contains_key(*name)) {
+            match awaited.iter().find(|name| !unresponsive_since.contains_key(*name)) {
                 Some(late) => wait.again(format!("{late} {problem}")).await?,
-                // A member that is down is no error, even if the limit is shorter than the wait for it.
+                // A member that is down is not an error, even if the wait times out before `UNRESPONSIVE_TIMEOUT` has passed.
                 None if wait.again("").await.is_err() => return Ok(()),
                 None => {}
             }

@@ -28,17 +28,17 @@ use crate::format::status_json::Status;
 use crate::format::stop_record::StopRecord;
 
 /// How long a start waits for the store and the leader's agent, and later for the standbys to stream.
-const STARTUP: Duration = Duration::from_secs(300);
-/// How much longer it waits for the standbys' agents.
-const LATE_STANDBY: Duration = Duration::from_secs(60);
-/// The time that an agent may take to react, beyond two cycles.
-const ALLOWANCE: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
+/// How much longer a start waits for the standbys' agents.
+const STANDBY_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time that an agent may take to react, in addition to two HA cycles.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The timeout of a request that changes nothing.
-const CHECK: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between two progress lines of a slow shutdown.
-const REPORT: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One stop or start.
+/// One run of `quoratectl stop` or `quoratectl start`.
 pub(crate) struct Run<'a> {
     session: Session<'a>,
     print: &'a mut dyn FnMut(&str),
@@ -63,10 +63,10 @@ impl<'a> Run<'a> {
     }
 
     async fn check_stop(&self) -> Result<(Observed, StopRecord), Error> {
-        let now = self.observe().await?;
+        let observed = self.observe().await?;
         let body = json!({ "check": true });
-        let checks = now.members().map(|member| self.session.at_most(CHECK).send(member, Method::POST, "stop", Some(&body)));
-        for (member, checked) in now.members().zip(join_all(checks).await) {
+        let checks = observed.members().map(|member| self.session.at_most(CHECK_TIMEOUT).send(member, Method::POST, "stop", Some(&body)));
+        for (member, checked) in observed.members().zip(join_all(checks).await) {
             match checked {
                 Err(error) if error.kind == ErrorKind::Unsupported => {
                     return Err(reworded(error, |_| format!("{} runs Patroni or an older agent; upgrade it first", member.name)));
@@ -79,24 +79,24 @@ impl<'a> Run<'a> {
                 Ok(_) => {}
             }
         }
-        let record = now.plan_stop()?;
-        Ok((now, record))
+        let record = observed.plan_stop()?;
+        Ok((observed, record))
     }
 
     async fn stop_servers(&mut self, before: &Observed, record: &StopRecord) -> Result<(), Error> {
         self.report("Entering maintenance mode".to_owned());
         self.change_config(before, |document| record.enter(document)).await?;
-        let now = self.await_agents(before, |now| now.all_have_mode(true)).await?;
+        let observed = self.await_agents(before, |observed| observed.all_have_mode(true)).await?;
         // The leader may have changed before the agents applied the mode.
-        let record = now.plan_stop()?;
-        self.change_config(&now, |document| record.enter(document)).await?;
+        let record = observed.plan_stop()?;
+        self.change_config(&observed, |document| record.enter(document)).await?;
 
         // The standbys must be running to receive the shutdown checkpoint.
-        let (leader, standbys): (Vec<&Member>, Vec<&Member>) = now.members().partition(|member| member.name == record.leader.as_str());
+        let (leader, standbys): (Vec<&Member>, Vec<&Member>) = observed.members().partition(|member| member.name == record.leader.as_str());
         self.stop_members(&leader).await?;
         self.stop_members(&standbys).await?;
-        let now = self.await_agents(&now, Observed::all_have_stopped).await?;
-        match now.absent(record.standbys.iter().chain([&record.leader])).as_slice() {
+        let observed = self.await_agents(&observed, Observed::all_have_stopped).await?;
+        match observed.absent(record.standbys.iter().chain([&record.leader])).as_slice() {
             [] => Ok(()),
             absent => {
                 Err(Error::new(ErrorKind::Unreachable, format!("PostgreSQL may be running on {}, without an agent", absent.join(", "))))
@@ -104,7 +104,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// A shutdown has no time limit. The requests end early only if an agent stops responding.
+    /// Stops the servers of `members`. A shutdown has no time limit, so the requests end early only if an agent stops responding.
     async fn stop_members(&mut self, members: &[&Member]) -> Result<(), Error> {
         let session = self.session;
         for member in members {
@@ -124,7 +124,7 @@ impl<'a> Run<'a> {
 
     async fn report_shutdowns(&mut self, members: &[&Member]) -> std::convert::Infallible {
         loop {
-            sleep(REPORT).await;
+            sleep(REPORT_INTERVAL).await;
             for member in members {
                 let Ok(status) = self.session.status(member).await else { continue };
                 if Status(&status).has_task() {
@@ -138,17 +138,18 @@ impl<'a> Run<'a> {
     /// Starts the recorded leader, and then the standbys.
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         let cluster = &self.session.cluster.name;
-        let now = self.await_members().await.map_err(|error| reworded(error, |why| format!("cannot start cluster {cluster}: {why}")))?;
-        let (leader, standbys) = match now.record() {
+        let observed =
+            self.await_members().await.map_err(|error| reworded(error, |why| format!("cannot start cluster {cluster}: {why}")))?;
+        let (leader, standbys) = match observed.record() {
             Some(record) => {
-                let started = self.start_servers(&now, &record).await;
+                let started = self.start_servers(&observed, &record).await;
                 started.map_err(|error| reworded(error, |why| format!("the start is incomplete: {why}. Correct that and run it again")))?;
                 (record.leader, record.standbys)
             }
             None => {
-                let leader = now.leader_without_record()?;
+                let leader = observed.leader_without_record()?;
                 self.report(format!("Cluster {cluster} is not stopped"));
-                let standbys = now.expected_standbys(&leader);
+                let standbys = observed.expected_standbys(&leader);
                 (leader, standbys)
             }
         };
@@ -158,12 +159,12 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Waits for the store and the recorded members. The result has no record, or one whose leader may start.
+    /// Waits for the store and the recorded members. The returned state has either no stop record, or one whose leader may safely start.
     async fn await_members(&mut self) -> Result<Observed, Error> {
-        let wait = Wait::new(STARTUP);
+        let wait = Wait::new(STARTUP_TIMEOUT);
         let mut standby_wait = None;
         loop {
-            let now = match self.observe().await {
+            let observed = match self.observe().await {
                 Err(error) if error.kind == ErrorKind::Store => {
                     self.report("Waiting for the store".to_owned());
                     wait.again(error).await?;
@@ -171,21 +172,21 @@ impl<'a> Run<'a> {
                 }
                 observed => observed?,
             };
-            let Some(record) = now.record() else { return Ok(now) };
-            now.check_start(&record)?;
-            if let Err(reason) = now.is_idle(&record.leader) {
+            let Some(record) = observed.record() else { return Ok(observed) };
+            observed.check_start(&record)?;
+            if let Err(reason) = observed.is_idle(&record.leader) {
                 self.report(format!("Waiting for the former leader: {reason}"));
                 let remedy = "If it is lost, `quoratectl resume` elects another leader";
                 wait.again(reason).await.map_err(|error| reworded(error, |why| format!("{why}. {remedy}")))?;
                 continue;
             }
-            let absent = now.absent(&record.standbys).join(", ");
+            let absent = observed.absent(&record.standbys).join(", ");
             if absent.is_empty() {
-                return Ok(now);
+                return Ok(observed);
             }
-            self.report(format!("Waiting up to {} s for {absent}", LATE_STANDBY.as_secs()));
-            if standby_wait.get_or_insert_with(|| Wait::new(LATE_STANDBY)).again("").await.is_err() {
-                return Ok(now);
+            self.report(format!("Waiting up to {} s for {absent}", STANDBY_AGENT_TIMEOUT.as_secs()));
+            if standby_wait.get_or_insert_with(|| Wait::new(STANDBY_AGENT_TIMEOUT)).again("").await.is_err() {
+                return Ok(observed);
             }
         }
     }
@@ -193,21 +194,21 @@ impl<'a> Run<'a> {
     async fn start_servers(&mut self, before: &Observed, record: &StopRecord) -> Result<(), Error> {
         let session = self.session;
         let restart = Restart::default();
-        // In maintenance mode a restart starts the data in the role that it had, without a promotion.
+        // In maintenance mode, a restart starts the server in its previous role, without a promotion.
         if let Some(leader) = before.member_if_down(&record.leader) {
             self.report(format!("Starting {}", leader.name));
             if let Err(error) = session.restart(leader, &restart).await {
                 return Err(reworded(session.explained(leader, error).await, |why| format!("{}: {why}", leader.name)));
             }
         }
-        let now = self.await_lock(before, record).await?;
+        let observed = self.await_lock(before, record).await?;
 
-        let standbys = now.standbys_to_start(record);
+        let standbys = observed.standbys_to_start(record);
         for standby in &standbys {
             self.report(format!("Starting {}", standby.name));
         }
         for (standby, started) in standbys.iter().zip(join_all(standbys.iter().map(|standby| session.restart(standby, &restart))).await) {
-            // Outside maintenance mode its agent tries again. The final check decides.
+            // Outside maintenance mode the standby's agent retries, so only the final check can fail the command.
             if let Err(error) = started {
                 self.report(format!("{} has not started: {}", standby.name, error.message));
             }
@@ -216,25 +217,26 @@ impl<'a> Run<'a> {
         self.report(
             if record.was_paused { "Staying in maintenance mode, as before the stop" } else { "Leaving maintenance mode" }.to_owned(),
         );
-        let now = self.observe().await?;
-        if now.record().as_ref() != Some(record) {
+        let observed = self.observe().await?;
+        if observed.record().as_ref() != Some(record) {
             return Err(Error::new(ErrorKind::Conflict, "another command has resumed or stopped the cluster meanwhile"));
         }
-        self.change_config(&now, |document| record.leave(document)).await?;
-        self.await_agents(&now, |now| now.responding_have_mode(record.was_paused)).await.map(drop)
+        self.change_config(&observed, |document| record.leave(document)).await?;
+        self.await_agents(&observed, |observed| observed.responding_have_mode(record.was_paused)).await.map(drop)
     }
 
-    /// A primary takes the free lock by itself. In maintenance mode, a standby leader takes it only as the candidate of a failover.
+    /// Waits until the recorded leader holds the lock. A primary takes the free lock by itself. In maintenance mode, a standby leader
+    /// takes it only as the candidate of a failover.
     async fn await_lock(&self, before: &Observed, record: &StopRecord) -> Result<Observed, Error> {
-        let wait = Wait::new(reaction_time(before));
+        let wait = Wait::new(reaction_timeout(before));
         loop {
-            let now = self.observe().await?;
-            if now.running_leader() == Some(&record.leader) {
-                return Ok(now);
+            let observed = self.observe().await?;
+            if observed.running_leader() == Some(&record.leader) {
+                return Ok(observed);
             }
-            now.check_start(record)?;
+            observed.check_start(record)?;
             let mut reason = format!("{} has not taken the leader lock; `quoratectl why` shows the reason", record.leader);
-            if let Some(candidate) = now.standby_leader_to_appoint(record) {
+            if let Some(candidate) = observed.standby_leader_to_appoint(record) {
                 let body = json!({ "candidate": record.leader });
                 match self.session.send(candidate, Method::POST, "failover", Some(&body)).await {
                     Ok(_) => {}
@@ -245,11 +247,11 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Waits until the standbys stream. An absent one is an error, but is not awaited again.
+    /// Waits until the standbys stream. A standby whose agent is down causes an error, without a second wait for that agent.
     async fn await_standbys(&mut self, standbys: &BTreeSet<String>) -> Result<(), Error> {
         let absent = self.observe().await?.absent(standbys);
         let present: Vec<&String> = standbys.iter().filter(|name| !absent.contains(&name.as_str())).collect();
-        self.await_condition(STARTUP, |now| present.iter().try_for_each(|name| now.is_following(name))).await?;
+        self.await_condition(STARTUP_TIMEOUT, |observed| present.iter().try_for_each(|name| observed.is_following(name))).await?;
         if absent.is_empty() {
             return Ok(());
         }
@@ -258,20 +260,20 @@ impl<'a> Run<'a> {
     }
 
     async fn await_agents(&self, before: &Observed, condition: impl Fn(&Observed) -> Result<(), String>) -> Result<Observed, Error> {
-        self.await_condition(reaction_time(before), condition).await
+        self.await_condition(reaction_timeout(before), condition).await
     }
 
     async fn await_condition(&self, limit: Duration, condition: impl Fn(&Observed) -> Result<(), String>) -> Result<Observed, Error> {
         let wait = Wait::new(limit);
         loop {
-            match self.observe().await.map_err(|error| error.message).and_then(|now| condition(&now).map(|()| now)) {
-                Ok(now) => return Ok(now),
+            match self.observe().await.map_err(|error| error.message).and_then(|observed| condition(&observed).map(|()| observed)) {
+                Ok(observed) => return Ok(observed),
                 Err(reason) => wait.again(reason).await?,
             }
         }
     }
 
-    /// Fails if the configuration has changed since `seen`, on which the change was decided.
+    /// Applies `change` to the dynamic configuration. Fails if the configuration has changed since `seen`, on which the change is based.
     async fn change_config(&self, seen: &Observed, change: impl FnOnce(&mut Map<String, Value>)) -> Result<(), Error> {
         let stored = seen.view.config.as_ref().and_then(|config| Some((config.data.clone()?, config.revision.clone())));
         let (document, revision) =
@@ -303,8 +305,8 @@ impl<'a> Run<'a> {
     }
 }
 
-fn reaction_time(observed: &Observed) -> Duration {
-    ALLOWANCE + 2 * Duration::from_secs(loop_wait(&observed.view).into())
+fn reaction_timeout(observed: &Observed) -> Duration {
+    GRACE_PERIOD + 2 * Duration::from_secs(loop_wait(&observed.view).into())
 }
 
 fn reworded(error: Error, message: impl FnOnce(&str) -> String) -> Error {

@@ -1,4 +1,4 @@
-//! The client over an in-memory store, with scripted agents.
+//! Tests the client on an in-memory store, with scripted agents.
 
 mod unattended;
 
@@ -27,7 +27,7 @@ fn kind<T: std::fmt::Debug>(outcome: Result<T, Error>) -> ErrorKind {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_has_caught_up_when_it_streams_on_the_leaders_timeline() {
+async fn catching_up_requires_streaming_same_timeline_and_low_lag() {
     for (record, expected) in [
         (r#"{"state":"running","replication_state":"streaming","timeline":1,"replay_lsn":67171324}"#, true),
         (r#"{"state":"running","replication_state":"streaming","timeline":1,"replay_lsn":67171323,"xlog_location":67171424}"#, false),
@@ -42,7 +42,7 @@ async fn a_member_has_caught_up_when_it_streams_on_the_leaders_timeline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_are_typed() {
+async fn refusals_have_specific_error_kinds() {
     let client = demo(&[("config", r#"{"synchronous_mode":true}"#), ("sync", r#"{"leader":"pg0","sync_standby":"pg2"}"#)]).await.client();
     assert_eq!(kind(client.switchover(Switchover::to("pg1").if_led_by("pg2")).await), ErrorKind::NotLeader);
     assert_eq!(kind(client.switchover(Switchover::to("pg0")).await), ErrorKind::IsLeader);
@@ -68,7 +68,7 @@ async fn refusals_are_typed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_switchover_is_awaited_until_the_new_leader_is_promoted() {
+async fn slow_switchover_waits_for_new_leaders_promotion() {
     let tool = demo(&[]).await.agent(SWITCHOVER, 503, "Switchover status unknown").effect(SWITCHOVER, "failover", r#"{"leader":"pg0"}"#);
     tool.put_later("leader", "pg1", secs(60));
     tool.put_later("members/pg1", PRIMARY, secs(90));
@@ -80,7 +80,7 @@ async fn a_slow_switchover_is_awaited_until_the_new_leader_is_promoted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_in_the_store_fails_when_the_cluster_drops_it() {
+async fn failover_fails_when_cluster_drops_stored_request() {
     let tool = demo(&[]).await;
     tool.put_later("failover", "{}", secs(30));
     let began = Instant::now();
@@ -88,7 +88,7 @@ async fn a_request_in_the_store_fails_when_the_cluster_drops_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reinitialization_ends_with_a_new_server_however_long_the_copy_takes() {
+async fn reinitialize_waits_for_copy_beyond_client_timeout() {
     let old = r#"{"state":"running","postmaster_start_time":"old"}"#;
     let empty = r#"{"state":"stopped","role":"uninitialized"}"#;
     let started = async || demo(&[]).await.agent("POST http://pg1:8008/reinitialize", 200, "started").agent(STATUS, 200, old);
@@ -105,7 +105,7 @@ async fn a_reinitialization_ends_with_a_new_server_however_long_the_copy_takes()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_that_is_still_starting_is_awaited() {
+async fn restart_waits_for_server_that_is_still_starting() {
     for (state, expected) in [("running", Ok(())), ("start failed", Err(ErrorKind::Failed)), ("starting", Err(ErrorKind::Unfinished))] {
         let tool = demo(&[]).await.agent("POST http://pg1:8008/restart", 503, "postgres is still starting");
         let tool = tool.agent(STATUS, 503, r#"{"state":"starting"}"#).agent(STATUS, 503, &json!({"state": state}).to_string());
@@ -114,8 +114,8 @@ async fn a_restart_that_is_still_starting_is_awaited() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_patch_applies_only_to_its_base_and_adds_no_invalid_value() {
-    // An invalid value that is there already must not block other changes.
+async fn patch_rejects_stale_base_and_new_invalid_values() {
+    // An existing invalid value must not block other changes.
     let tool = demo(&[("config", r#"{"ttl":30,"maximum_lag_on_failover":"much","a":1}"#)]).await;
     let client = tool.client();
     let base = client.config().await.unwrap();
@@ -129,7 +129,7 @@ async fn a_patch_applies_only_to_its_base_and_adds_no_invalid_value() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_change_has_its_reason_although_the_consumer_was_busy() {
+async fn busy_consumer_receives_leader_change_with_reason() {
     let journal = |rule: &str| {
         let accepted = json!({"rule": "request.accepted", "last_time": "2", "facts": {"request": "switchover"}});
         json!({"entries": [accepted, {"rule": rule, "last_time": "3"}]}).to_string()
@@ -154,13 +154,13 @@ async fn a_leader_change_has_its_reason_although_the_consumer_was_busy() {
         sleep(secs(10)).await;
         let change = changes.next().await.unwrap().unwrap();
         assert_eq!(change.leader, Some(LeaderChange { old: Some("pg0".into()), new: "pg1".into(), reason: expected }), "{request}");
-        assert!(!change.topology.member("pg1").unwrap().streaming, "the topology is the newest");
+        assert!(!change.topology.member("pg1").unwrap().streaming, "the change carries the newest topology");
         assert!(tokio::time::timeout(secs(60), changes.next()).await.is_err(), "nothing else has changed");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_reports_missing_cluster_until_it_exists() {
+async fn stream_reports_missing_cluster_until_it_exists() {
     let tool = Tool::with(&[]).await;
     let mut changes = tool.client().changes();
     assert_eq!(kind(changes.next().await.unwrap()), ErrorKind::NoCluster);
@@ -170,7 +170,7 @@ async fn changes_reports_missing_cluster_until_it_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_streams_wait_on_the_watch() {
+async fn idle_streams_rely_on_watch_and_poll_rarely() {
     let tool = demo(&[("config", r#"{"synchronous_mode":true}"#)]).await;
     let client = tool.client();
     let mut streams = [client.changes(), client.changes()];
@@ -204,7 +204,7 @@ async fn stream_reports_change_that_another_call_loaded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reload_reports_its_failure_also_on_the_command_line() {
+async fn reload_failure_is_reported_by_client_and_quoratectl() {
     for (status, expected, exit) in [(200, Ok(Reloaded::Applied), 0), (202, Ok(Reloaded::Scheduled), 0), (422, Err(ErrorKind::Invalid), 1)]
     {
         let mut tool = demo(&[]).await.agent("POST http://pg1:8008/reload?wait=true", status, "text");
@@ -216,7 +216,7 @@ async fn a_reload_reports_its_failure_also_on_the_command_line() {
 
 #[cfg(feature = "etcd")]
 #[tokio::test]
-async fn unusable_settings_are_reported_when_the_client_is_opened() {
+async fn opening_client_reports_unusable_settings() {
     let tls = crate::config::typed::Tls::trusting("/nonexistent/ca.pem");
     for (opened, expected) in [
         (Client::from_url("etcd3://127.0.0.1?protocl=https", "demo").await, "did you mean `protocol`?"),
@@ -229,7 +229,7 @@ async fn unusable_settings_are_reported_when_the_client_is_opened() {
     }
 }
 
-/// Hosts spawn these on a multi-threaded runtime.
+/// Applications spawn these futures on a multi-threaded runtime, so they must be `Send`.
 #[tokio::test(start_paused = true)]
 async fn every_operation_can_be_spawned() {
     let client = demo(&[("config", r#"{"pause":true}"#)]).await.client();

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::cluster_json::{self, Modes};
 
-/// A cluster, as its members last published it. They do so every `loop_wait`.
+/// The state of a cluster, as its members last published it. They publish every `loop_wait`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Topology {
-    /// The holder of the leader lock. Its server may still be being promoted.
+    /// The holder of the leader lock. Its promotion may still be in progress.
     pub leader: Option<MemberName>,
     /// Whether the cluster is in maintenance mode.
     pub paused: bool,
@@ -22,27 +22,27 @@ pub struct Topology {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its name.
+    /// The member's name.
     pub name: MemberName,
-    /// Its role.
+    /// The member's role.
     pub role: Role,
-    /// The state of its server, if it is a known one.
+    /// The state of the member's server. `None` if it is missing or not recognized.
     pub state: Option<ServerState>,
-    /// Whether it receives WAL by streaming replication.
+    /// Whether the member receives WAL by streaming replication.
     pub streaming: bool,
-    /// Its timeline.
+    /// The timeline of the member's server.
     pub timeline: Option<Timeline>,
-    /// The bytes of the leader's WAL that it has not replayed. `None` for the leader, and if unknown.
+    /// The bytes of the leader's WAL that the member has not replayed. `None` for the leader, and if unknown.
     pub lag: Option<u64>,
-    /// Whether a changed parameter waits for a restart.
+    /// Whether a changed parameter requires a restart.
     pub pending_restart: bool,
-    /// Its site.
+    /// The member's site.
     pub site: Option<String>,
-    /// Its tags.
+    /// The member's tags.
     pub tags: Tags,
-    /// The URL of its PostgreSQL, without credentials.
+    /// The URL of the member's PostgreSQL, without credentials.
     pub conn_url: Option<String>,
-    /// The URL of its REST API.
+    /// The URL of the member's REST API.
     pub api_url: Option<String>,
 }
 
@@ -51,20 +51,20 @@ pub struct Member {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Role {
-    /// It holds the leader lock.
+    /// The holder of the leader lock.
     Leader,
-    /// It holds the leader lock of a standby cluster.
+    /// The holder of the leader lock of a standby cluster.
     StandbyLeader,
-    /// Commits wait for it.
+    /// A synchronous standby, for which commits wait.
     SyncStandby,
-    /// It counts towards the quorum that commits wait for.
+    /// A standby that counts towards the quorum for which commits wait.
     QuorumStandby,
     /// Any other member.
     Replica,
 }
 
 impl Topology {
-    /// A topology for a caller's tests. The member with a leader's role is the leader, and the cluster is not paused.
+    /// Creates a topology for a caller's tests. The member with a leader's role is the leader, and the cluster is not paused.
     pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
         let mut members: Vec<Member> = members.into_iter().collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
@@ -78,7 +78,7 @@ impl Topology {
         Self { leader: view.leader_name().cloned(), paused: modes.pause, members }
     }
 
-    /// The member called `name`.
+    /// Returns the member called `name`.
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == name)
     }
@@ -96,7 +96,8 @@ impl Topology {
 }
 
 impl Member {
-    /// A healthy member for a caller's tests: it runs on timeline 1, and streams without lag unless it leads. Assign fields to change that.
+    /// Creates a healthy member for a caller's tests. It runs on timeline 1, and streams without lag unless it is the leader. Assign fields
+    /// to change that.
     pub fn new(name: impl Into<MemberName>, role: Role) -> Self {
         let follows = !matches!(role, Role::Leader | Role::StandbyLeader);
         Self {

@@ -12,7 +12,7 @@ use super::RestClient;
 use crate::config::{Environment, LocalConfig};
 use crate::control::agents::Agents;
 
-/// An agent that answers every request with 409 `busy`, and remembers what it was asked.
+/// A fake agent that records each request and responds with 409 `busy`.
 struct Agent {
     url: String,
     seen: Arc<Mutex<Vec<String>>>,
@@ -30,8 +30,8 @@ impl Agent {
                 while !is_complete(&request) && connection.read_buf(&mut request).await.is_ok_and(|length| length > 0) {}
                 let text = String::from_utf8_lossy(&request).into_owned();
                 requests.lock().unwrap_or_else(PoisonError::into_inner).push(text);
-                let answer = b"HTTP/1.1 409 Conflict\r\ncontent-length: 4\r\nconnection: close\r\n\r\nbusy";
-                let _ = connection.write_all(answer).await;
+                let response = b"HTTP/1.1 409 Conflict\r\ncontent-length: 4\r\nconnection: close\r\n\r\nbusy";
+                let _ = connection.write_all(response).await;
             }
         });
         Ok(Self { url, seen })
@@ -50,15 +50,15 @@ fn is_complete(request: &[u8]) -> bool {
 }
 
 fn client(yaml: &str) -> RestClient {
-    // The whole configuration may stand in one variable.
+    // One environment variable can hold the whole configuration.
     let environment = Environment::read([("PATRONI_CONFIGURATION", yaml)]);
-    let config = LocalConfig::load_unchecked(None, environment).expect("it can be read");
+    let config = LocalConfig::load_unchecked(None, environment).expect("the configuration loads");
     RestClient::new(&config, false).expect("usable settings")
 }
 
 /// Must hold: T1-5
 #[tokio::test]
-async fn credentials_of_the_tool_win_over_those_of_the_api() {
+async fn ctl_credentials_override_restapi_credentials() {
     let agent = Agent::start().await.expect("a free port");
     let restapi = "restapi: {authentication: {username: c, password: d}}\n";
     for (yaml, header) in [
@@ -66,8 +66,8 @@ async fn credentials_of_the_tool_win_over_those_of_the_api() {
         (restapi.to_owned(), Some("authorization: basic yzpk")),
         ("scope: demo\n".to_owned(), None),
     ] {
-        let answer = client(&yaml).call(Method::POST, &agent.url, None).await.expect("it answers");
-        assert_eq!((answer.status, answer.text.as_str()), (409, "busy"), "a refusal is an answer");
+        let response = client(&yaml).call(Method::POST, &agent.url, None).await.expect("the agent responds");
+        assert_eq!((response.status, response.text.as_str()), (409, "busy"), "an error status is returned as a response");
         let request = agent.last_request().to_lowercase();
         assert_eq!(request.contains("authorization:"), header.is_some(), "{request}");
         assert!(header.is_none_or(|header| request.contains(header)), "{request}");
@@ -75,51 +75,51 @@ async fn credentials_of_the_tool_win_over_those_of_the_api() {
 }
 
 #[tokio::test]
-async fn a_body_is_sent_as_json() {
+async fn request_body_is_sent_as_json() {
     let agent = Agent::start().await.expect("a free port");
     let body = json!({"pause": null});
-    client("scope: demo\n").call(Method::PATCH, &agent.url, Some(&body)).await.expect("it answers");
+    client("scope: demo\n").call(Method::PATCH, &agent.url, Some(&body)).await.expect("the agent responds");
     let request = agent.last_request();
     assert!(request.starts_with("PATCH /reload HTTP/1.1\r\n") && request.ends_with("\r\n\r\n{\"pause\":null}"), "{request}");
 }
 
 #[tokio::test]
-async fn nobody_there_is_told_with_the_address() {
+async fn refused_connection_error_includes_url() {
     // Bound but not listening, so that no other test takes the port.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
     let address = socket.local_addr().expect("an address");
     let unreachable = client("scope: demo\n").call(Method::GET, &format!("http://{address}/patroni"), None).await;
-    let reason = unreachable.expect_err("nobody listens").to_string();
+    let reason = unreachable.expect_err("the port has no listener").to_string();
     assert!(reason.starts_with(&format!("http://{address}/patroni: ")) && reason.contains("refused"), "{reason}");
 }
 
 /// Without a connect timeout, each host that is down takes minutes.
 #[tokio::test(start_paused = true)]
-async fn a_host_that_keeps_silent_is_given_up_after_five_seconds() {
+async fn connection_to_silent_host_times_out_after_five_seconds() {
     // The connection is never accepted, so the handshake gets no response.
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("https://{}/patroni", listener.local_addr().expect("an address"));
     let client = client("ctl: {insecure: on}\n");
     let began = Instant::now();
-    let reason = client.call(Method::GET, &url, None).await.expect_err("nobody answers").to_string();
+    let reason = client.call(Method::GET, &url, None).await.expect_err("the handshake times out").to_string();
     assert!(reason.starts_with(&url), "{reason}");
     assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
 }
 
 #[tokio::test]
-async fn unusable_certificates_only_matter_when_an_agent_is_called() {
+async fn unusable_certificate_fails_only_on_first_request() {
     let unusable = client("ctl: {cacert: /nowhere/ca.crt}\n");
-    let reason = unusable.call(Method::GET, "http://127.0.0.1:1/", None).await.expect_err("no client can be made").to_string();
+    let reason = unusable.call(Method::GET, "http://127.0.0.1:1/", None).await.expect_err("the CA file is missing").to_string();
     assert!(reason.contains("/nowhere/ca.crt"), "{reason}");
 }
 
 /// Must hold: `--insecure`
 #[test]
-fn certificates_are_taken_as_they_are_by_option_or_setting() {
+fn insecure_option_or_setting_disables_verification() {
     for (yaml, option, insecure) in [("{}", true, true), ("ctl: {insecure: on}", false, true), ("ctl: {insecure: off}", false, false)] {
         let environment = Environment::read([("PATRONI_CONFIGURATION", yaml)]);
-        let config = LocalConfig::load_unchecked(None, environment).expect("it can be read");
+        let config = LocalConfig::load_unchecked(None, environment).expect("the configuration loads");
         let client = RestClient::new(&config, option).expect("usable settings");
         assert!(matches!(client.http, super::Http::Own(settings, _) if settings.insecure == insecure), "{yaml}");
     }

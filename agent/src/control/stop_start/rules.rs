@@ -1,6 +1,6 @@
-//! When a cluster may stop or start, and when a step is complete. Pure.
+//! Decides whether a cluster may stop or start, and whether a step is complete. Does no I/O.
 //!
-//! The rules use the agents' responses, because member keys can be left from before a reboot.
+//! The rules use the agents' responses, because member keys can be left over from before a reboot.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +18,7 @@ use crate::format::stop_record::StopRecord;
 /// The task of an agent that is stopping its server on request.
 const STOP_TASK: &str = "stop";
 
-/// The store and the agents at one time.
+/// A snapshot of the store and of the agents' statuses.
 #[derive(Clone, Debug)]
 pub(super) struct Observed {
     pub(super) view: ClusterView,
@@ -29,7 +29,7 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    /// The members, except those that an upgrade or restore keeps stopped.
+    /// Returns the members, except those that an upgrade or restore keeps stopped.
     pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
         self.view.members.iter().filter(|member| !member.record.other.contains_key(FORMER_DATA))
     }
@@ -46,24 +46,24 @@ impl Observed {
         config_of(&self.view).standby_cluster.is_some()
     }
 
-    /// Those of `names` whose agents do not respond.
+    /// Returns the members in `names` whose agents do not respond.
     pub(super) fn absent<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> Vec<&'n str> {
         names.into_iter().map(String::as_str).filter(|name| !self.statuses.contains_key(*name)).collect()
     }
 
-    /// The lock holder, if its server runs in the leader's role.
+    /// Returns the lock holder, if its server runs in the leader's role.
     pub(super) fn running_leader(&self) -> Option<&String> {
         let (name, status) = self.statuses.get_key_value(self.view.leader_name()?.as_str())?;
         let expected = if self.is_standby_cluster() { Role::StandbyLeader } else { Role::Primary };
         (Status(status).is_running() && role(Status(status)) == Some(expected)).then_some(name)
     }
 
-    /// The record for a stop that begins or continues now.
+    /// Returns the record for a new or resumed stop, or the reason why the cluster may not stop.
     pub(super) fn plan_stop(&self) -> Result<StopRecord, Error> {
         if let Some(operation) = &self.operation {
             return Err(Error::new(ErrorKind::Busy, format!("the {operation} is in progress; wait for it, or abort it")));
         }
-        // Its candidate would take the lock that the stopped leader releases.
+        // The candidate of a pending request would take the lock that the stopped leader releases.
         if self.view.failover.as_ref().is_some_and(|key| !key.request.is_empty()) {
             return Err(pending_switchover());
         }
@@ -82,7 +82,7 @@ impl Observed {
         Ok(record)
     }
 
-    /// After an interrupted stop or start, only the `earlier` record has the original mode and all the standbys.
+    /// Builds the stop record. After an interrupted stop or start, only the `earlier` record has the original mode and all the standbys.
     fn record_of(&self, leader: &str, earlier: Option<StopRecord>) -> StopRecord {
         let was_paused = earlier.as_ref().map_or_else(|| config_of(&self.view).pause, |earlier| earlier.was_paused);
         let mut standbys = earlier.map(|earlier| earlier.standbys).unwrap_or_default();
@@ -126,7 +126,7 @@ impl Observed {
         }
     }
 
-    /// The evidence of a promotion since the stop. The promoted member may be stopped or absent by now.
+    /// Returns evidence of a promotion since the stop, if any. The promoted member may have stopped or become unreachable since.
     fn newer_history(&self, record: &StopRecord) -> Option<String> {
         let recorded = record.timeline?;
         let published = self.view.history.as_ref().and_then(History::cluster_timeline);
@@ -144,7 +144,7 @@ impl Observed {
         None
     }
 
-    /// The evidence that `leader` no longer has the data with which it stopped.
+    /// Returns evidence, if any, that `leader` no longer has the data with which it stopped.
     fn replaced_data(&self, leader: &str) -> Option<String> {
         let status = self.status(leader).ok()?;
         let is_foreign = self.view.system_id().zip(status.system_id()).is_some_and(|(cluster, own)| cluster.as_str() != own);
@@ -158,7 +158,7 @@ impl Observed {
         }
     }
 
-    /// The leader of a cluster that has no record, and so nothing to start.
+    /// Returns the running leader of a cluster that has no stop record, and therefore nothing to start.
     pub(super) fn leader_without_record(&self) -> Result<String, Error> {
         let remedy = match config_of(&self.view).pause {
             true => "`quoratectl resume` starts the members and elects one",
@@ -168,7 +168,7 @@ impl Observed {
         self.running_leader().cloned().ok_or_else(|| Error::new(ErrorKind::NoLeader, problem))
     }
 
-    /// The members that should follow `leader`. In maintenance mode, a server may be stopped on purpose.
+    /// Returns the members that should follow `leader`. Omits stopped servers in maintenance mode, where they may be stopped on purpose.
     pub(super) fn expected_standbys(&self, leader: &str) -> BTreeSet<String> {
         let is_paused = config_of(&self.view).pause;
         let names = self.members().map(|member| member.name.to_string());
@@ -179,14 +179,14 @@ impl Observed {
         self.members().find(|member| member.name == name).filter(|_| self.status(name).is_ok_and(is_down))
     }
 
-    /// A restart would start any other data as a second primary.
+    /// Returns the recorded standbys that are down and still have a standby's data. A restart would start other data as a second primary.
     pub(super) fn standbys_to_start(&self, record: &StopRecord) -> Vec<&Member> {
         let is_standby =
             |name: &&String| self.status(name).is_ok_and(|status| matches!(role(status), Some(Role::Replica | Role::StandbyLeader)));
         record.standbys.iter().filter(is_standby).filter_map(|name| self.member_if_down(name)).collect()
     }
 
-    /// The recorded leader of a standby cluster, if it runs and only needs the lock.
+    /// Returns the recorded leader of a standby cluster, if it is running and only needs the lock.
     pub(super) fn standby_leader_to_appoint(&self, record: &StopRecord) -> Option<&Member> {
         if !self.is_standby_cluster() || !self.view.is_unlocked() {
             return None;
@@ -231,7 +231,7 @@ impl Observed {
         if !status.is_running() {
             return Err(format!("{name} is in the state `{}`", status.state()));
         }
-        // A standby that never leads may delay its replay, and stream only afterwards.
+        // A `nofailover` standby may delay its replay, and stream only afterwards.
         let is_exempt = |member: &Member| member.record.tags.nostream() || member.record.tags.nofailover();
         if status.is_streaming() || self.view.member(&name.into()).is_some_and(is_exempt) {
             return Ok(());

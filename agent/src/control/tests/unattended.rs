@@ -1,4 +1,4 @@
-//! What a program needs that calls the client without an operator: ordered effects, bounded waits and exact errors.
+//! Tests the guarantees for programs that call the client without an operator: ordered effects, bounded waits and exact errors.
 
 use serde_json::Value;
 
@@ -13,17 +13,17 @@ fn parameter_patch() -> Value {
     json!({"postgresql": {"parameters": {"max_connections": 200}}})
 }
 
-/// The status of a Quorate agent that has applied the configuration at `revision`.
+/// Returns the status of a Quorate agent that has applied the configuration at `revision`.
 fn applied(revision: impl ToString, is_pending: bool) -> String {
     json!({"state": "running", "pending_restart": is_pending, "quorate": {"config_revision": revision.to_string()}}).to_string()
 }
 
-/// Scripts `count` equal responses, which the client polls at five a second.
+/// Scripts `count` identical status responses. The client polls five times a second.
 fn repeat(tool: Tool, count: usize, status: &str) -> Tool {
     (0..count).fold(tool, |tool, _| tool.agent(STATUS, 200, status))
 }
 
-/// The revision that the first write to a new [`demo`] with [`CONFIG`] gets.
+/// Returns the revision of the first write to a new [`demo`] with [`CONFIG`].
 async fn next_revision() -> String {
     let client = demo(&[CONFIG]).await.client();
     client.patch_config(&client.config().await.unwrap(), &json!({"ttl": 40})).await.unwrap().revision.to_string()
@@ -40,7 +40,7 @@ async fn patch_returns_once_members_apply_and_publish_it() {
     assert_eq!(began.elapsed().as_secs(), 5, "the unreachable members cause no further wait");
 }
 
-/// Patroni applies a configuration at the end of the cycle that has read it, so only the next read proves it.
+/// Patroni applies a configuration at the end of the cycle that has read it, so only the next read proves that it is applied.
 #[tokio::test(start_paused = true)]
 async fn patch_waits_for_two_store_reads_of_patroni() {
     let status = |seen: u64| json!({"state": "running", "dcs_last_seen": seen}).to_string();
@@ -51,7 +51,7 @@ async fn patch_waits_for_two_store_reads_of_patroni() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patch_names_the_member_that_never_applies_it() {
+async fn patch_error_names_member_that_never_applies_it() {
     let tool = demo(&[CONFIG]).await.agent(STATUS, 200, &applied("old", false));
     let (client, began) = (tool.client(), Instant::now());
     let error = client.patch_config(&client.config().await.unwrap(), &json!({"ttl": 40})).await.unwrap_err();
@@ -60,7 +60,7 @@ async fn patch_names_the_member_that_never_applies_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patch_waits_for_a_member_whose_status_fails_once() {
+async fn patch_waits_for_member_after_one_failed_status_request() {
     let tool = repeat(demo(&[CONFIG]).await.agent(STATUS, 502, "Bad Gateway"), 40, &applied("old", false));
     let client = tool.agent(STATUS, 200, &applied(next_revision().await, false)).client();
     let began = Instant::now();
@@ -69,7 +69,7 @@ async fn patch_waits_for_a_member_whose_status_fails_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patch_reports_a_member_that_rejects_or_defers_it() {
+async fn patch_reports_member_that_rejects_or_defers_it() {
     let status = |revision: &str, reason: &str| {
         json!({"state": "running", "quorate": {"config_revision": "old", "unapplied_config": {"revision": revision, "reason": reason}}})
             .to_string()
@@ -88,7 +88,7 @@ async fn patch_reports_a_member_that_rejects_or_defers_it() {
 
 /// Another client has just written the configuration.
 #[tokio::test(start_paused = true)]
-async fn pending_restart_waits_for_the_stored_configuration() {
+async fn conditional_restart_waits_until_configuration_is_applied() {
     let tool = demo(&[CONFIG]).await;
     let revision = tool.client().config().await.unwrap().revision;
     tool.put_later("members/pg1", PENDING, secs(2));
@@ -99,7 +99,7 @@ async fn pending_restart_waits_for_the_stored_configuration() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quoratectl_restart_sees_the_preceding_edit_config() {
+async fn quoratectl_restart_sees_preceding_edit_config() {
     let tool = repeat(demo(&[CONFIG]).await, 10, &applied("old", false)).agent(STATUS, 200, &applied(next_revision().await, true));
     let mut tool = tool.agent("POST http://pg1:8008/validate", 200, ACCEPTED).agent("POST http://pg1:8008/restart", 200, "restarted");
     tool.put_later("members/pg1", PENDING, secs(2));
@@ -109,7 +109,7 @@ async fn quoratectl_restart_sees_the_preceding_edit_config() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topology_after_a_restart_shows_its_effect() {
+async fn topology_reflects_completed_restart() {
     let tool = demo(&[("members/pg1", PENDING)]).await.agent("POST http://pg1:8008/restart", 200, "restarted successfully");
     let tool = tool.agent(STATUS, 200, r#"{"state":"running"}"#);
     tool.put_later("members/pg1", DEMO[4].1, secs(3));
@@ -118,8 +118,8 @@ async fn topology_after_a_restart_shows_its_effect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failover_past_a_frozen_leader_returns_with_the_promotion() {
-    // At 3 s the standby leads before the client gives up on the agent. A stored request could then cause a second failover.
+async fn failover_with_frozen_leader_returns_after_promotion() {
+    // A promotion at 3 s precedes the client's fallback to the store. A stored request could then cause a second failover.
     for (promoted_at, returned_at, is_stored) in [(22, 22, true), (3, 6, false)] {
         let tool = demo(&[]).await.slow("//pg0:", FROZEN);
         tool.put_later("leader", "pg1", secs(promoted_at));
@@ -131,7 +131,7 @@ async fn failover_past_a_frozen_leader_returns_with_the_promotion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stored_request_is_withdrawn_if_the_lock_changed_hands_first() {
+async fn stored_request_is_withdrawn_if_leader_already_changed() {
     let request = dcs_core::model::FailoverRequest { candidate: Some("pg1".into()), ..Default::default() };
     for (leader, expected) in [("pg0", None), ("pg2", Some("pg2".into()))] {
         let tool = demo(&[("leader", leader), ("failover", r#"{"member":"pg1"}"#)]).await;
@@ -141,14 +141,14 @@ async fn stored_request_is_withdrawn_if_the_lock_changed_hands_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quoratectl_falls_back_to_the_store_past_a_frozen_leader() {
+async fn quoratectl_falls_back_to_store_if_leader_is_frozen() {
     let mut tool = demo(&[]).await.slow("//pg0:", FROZEN);
     let outcome = tokio::time::timeout(secs(10), tool.run(&["failover", "demo", "--candidate", "pg1", "--force"])).await.unwrap();
     assert!(outcome.printed.contains("falling back to DCS") && tool.stored("failover").is_some(), "{}", outcome.whole());
 }
 
 #[tokio::test(start_paused = true)]
-async fn frozen_agent_is_unreachable_long_before_the_timeout() {
+async fn frozen_agent_is_detected_before_request_timeout() {
     let (client, began) = (demo(&[]).await.slow("//pg1:", FROZEN).client(), Instant::now());
     assert_eq!(kind(client.restart("pg1", Restart::default()).await), ErrorKind::Unreachable);
     assert_eq!(kind(client.reload("pg1").await), ErrorKind::Unreachable);
@@ -159,8 +159,8 @@ async fn frozen_agent_is_unreachable_long_before_the_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_request_to_a_live_agent_is_awaited() {
-    // Any status counts: Patroni reports 503 while a long cycle runs.
+async fn client_waits_for_slow_request_to_live_agent() {
+    // A liveness response of any status counts: Patroni reports 503 during a long cycle.
     let tool = demo(&[]).await.slow("POST", secs(300)).agent("GET http://pg0:8008/liveness", 503, "");
     let tool = tool.agent("POST http://pg0:8008/restart", 200, "restarted successfully").agent(SWITCHOVER, 503, "Switchover failed");
     tool.client().restart("pg0", Restart::default()).await.unwrap();
@@ -202,7 +202,7 @@ async fn fail_every_method(client: &Client) -> Vec<(&'static str, ErrorKind, Dur
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_covers_the_store_in_every_method() {
+async fn timeout_applies_to_store_requests_in_every_method() {
     let client = demo(&[]).await.client_without_store().with_timeout(secs(2));
     for (method, kind, took) in fail_every_method(&client).await {
         assert!(kind == ErrorKind::Store && took <= secs(2), "{method}: {kind:?} after {took:?}");
@@ -211,7 +211,7 @@ async fn timeout_covers_the_store_in_every_method() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_covers_status_requests_and_waits() {
+async fn timeout_applies_to_status_requests_and_waits() {
     let client = demo(&[CONFIG]).await.slow("GET", FROZEN).agent("PATCH http://pg0:8008/config", 200, "{}").client().with_timeout(secs(1));
     let within = secs(3);
     tokio::time::timeout(within, client.check()).await.unwrap();
@@ -220,8 +220,8 @@ async fn timeout_covers_status_requests_and_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wrong_scope_is_no_cluster_in_every_method() {
-    // The second store has an election of that name.
+async fn every_method_reports_no_cluster_for_wrong_scope() {
+    // The second store has a plain leader election with the same name.
     for keys in [&[][..], &[("leader", "alice")]] {
         for (method, kind, _) in fail_every_method(&Tool::with(keys).await.client()).await {
             assert_eq!(kind, ErrorKind::NoCluster, "{method} with {keys:?}");
@@ -230,7 +230,7 @@ async fn wrong_scope_is_no_cluster_in_every_method() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_without_running_agents_is_no_wrong_scope() {
+async fn cluster_without_running_agents_still_exists() {
     let client = Tool::with(&[DEMO[0], CONFIG]).await.client();
     assert!(client.topology().await.unwrap().members.is_empty());
     assert_eq!(kind(client.switchover(Switchover::default()).await), ErrorKind::NoLeader);
@@ -239,13 +239,13 @@ async fn cluster_without_running_agents_is_no_wrong_scope() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patch_is_not_stored_when_the_trial_is_denied() {
+async fn patch_is_not_stored_if_validation_is_denied() {
     for (responses, expected) in [
         (&[("pg0", 401, "no auth header received")][..], Err(ErrorKind::Unauthorized)),
         (&[("pg0", 200, ACCEPTED), ("pg1", 403, "Access is denied")], Err(ErrorKind::Unauthorized)),
         // No agent responds, as with a wrong client certificate.
         (&[], Err(ErrorKind::Unreachable)),
-        // One member is enough, and Patroni has no trial.
+        // One member's response is enough, and Patroni does not support validation.
         (&[("pg0", 200, ACCEPTED)], Ok(())),
         (&[("pg0", 501, "Unsupported method")], Ok(())),
     ] {
@@ -261,7 +261,7 @@ async fn patch_is_not_stored_when_the_trial_is_denied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patch_that_an_agent_cannot_load_is_invalid() {
+async fn patch_that_agent_cannot_load_is_invalid() {
     let validate = "POST http://pg0:8008/validate";
     let tool = demo(&[CONFIG]).await.agent(validate, 422, "`postgresql.pg_hba` must be a list").agent(validate, 200, ACCEPTED);
     let client = tool.client();
@@ -270,7 +270,7 @@ async fn patch_that_an_agent_cannot_load_is_invalid() {
 }
 
 #[test]
-fn results_can_be_built_and_survive_json() {
+fn constructed_results_round_trip_through_json() {
     fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(value: &T) -> Value {
         let json = serde_json::to_value(value).unwrap();
         assert_eq!(&serde_json::from_value::<T>(json.clone()).unwrap(), value);

@@ -21,7 +21,7 @@ fn running(keys: &[(&str, &str)]) -> Observed {
     observed(&[&[("leader", "a")], keys].concat(), [status("running", "primary"), standby.clone(), standby])
 }
 
-/// After a reboot of every host.
+/// Returns a stopped cluster after a reboot of every host.
 fn stopped(keys: &[(&str, &str)]) -> Observed {
     let standby = status("stopped", "replica");
     observed(&[&[("config", STOPPED)], keys].concat(), [status("stopped", "demoted"), standby.clone(), standby])
@@ -47,21 +47,21 @@ fn record() -> StopRecord {
 fn first_and_repeated_stops_plan_the_same_record() {
     let stopping = json!({"state": "stopping", "role": "primary", "quorate": {"task": "stop"}});
     let half_started = running(&[("config", STOPPED)]).with("b", status("stopped", "replica"));
-    for now in [running(&[]), running(&[("config", STOPPED)]).with("a", stopping), stopped(&[]), half_started] {
-        assert_eq!(now.plan_stop(), Ok(record()));
+    for cluster in [running(&[]), running(&[("config", STOPPED)]).with("a", stopping), stopped(&[]), half_started] {
+        assert_eq!(cluster.plan_stop(), Ok(record()));
     }
 }
 
 #[test]
 fn stop_records_maintenance_mode_and_omits_stopped_standbys() {
-    let now = running(&[("config", r#"{"pause":true}"#)]).with("c", status("stopped", "replica"));
-    assert_eq!(now.plan_stop(), Ok(StopRecord { standbys: ["b".to_owned()].into(), was_paused: true, ..record() }));
+    let cluster = running(&[("config", r#"{"pause":true}"#)]).with("c", status("stopped", "replica"));
+    assert_eq!(cluster.plan_stop(), Ok(StopRecord { standbys: ["b".to_owned()].into(), was_paused: true, ..record() }));
 }
 
 #[test]
-fn stop_is_refused_unless_the_cluster_is_at_rest() {
+fn stop_is_refused_unless_cluster_is_idle_and_healthy() {
     let cloning = json!({"state": "creating replica", "quorate": {"task": "reinitialize"}});
-    for (now, reason) in [
+    for (cluster, reason) in [
         (Observed { operation: Some("upgrade".to_owned()), ..running(&[]) }, "the upgrade is in progress"),
         (running(&[("failover", r#"{"leader":"a","member":"b"}"#)]), "is pending"),
         (running(&[]).without("c"), "the agent of c does not respond"),
@@ -69,7 +69,7 @@ fn stop_is_refused_unless_the_cluster_is_at_rest() {
         (running(&[]).with("a", status("stopped", "primary")), "no running leader"),
         (running(&[]).with("b", status("running", "primary")), "b runs as a primary"),
     ] {
-        let message = now.plan_stop().unwrap_err().message;
+        let message = cluster.plan_stop().unwrap_err().message;
         assert!(message.contains(reason), "{message}");
     }
 }
@@ -78,8 +78,8 @@ fn stop_is_refused_unless_the_cluster_is_at_rest() {
 fn unchanged_cluster_may_start() {
     let history = [("history", r#"[[1, 100, "no recovery target specified"]]"#)];
     let not_rebooted = stopped(&[]).with("a", status("stopped", "primary"));
-    for now in [stopped(&history), not_rebooted, stopped(&[]).without("c"), running(&[("config", STOPPED)])] {
-        assert_eq!(now.check_start(&record()), Ok(()));
+    for cluster in [stopped(&history), not_rebooted, stopped(&[]).without("c"), running(&[("config", STOPPED)])] {
+        assert_eq!(cluster.check_start(&record()), Ok(()));
     }
 }
 
@@ -87,7 +87,7 @@ fn unchanged_cluster_may_start() {
 fn start_is_refused_after_any_sign_of_another_primary() {
     let history = r#"[[1, 100, "no recovery target specified"], [2, 200, "no recovery target specified"]]"#;
     let foreign = json!({"state": "stopped", "role": "demoted", "database_system_identifier": "7710433467121200000"});
-    for (now, reason) in [
+    for (cluster, reason) in [
         (stopped(&[("leader", "b")]), "b has replaced a"),
         (stopped(&[]).with("b", status("running", "primary")), "b runs as a primary"),
         (stopped(&[]).with("b", status("starting", "demoted")), "b runs as a primary"),
@@ -99,14 +99,14 @@ fn start_is_refused_after_any_sign_of_another_primary() {
         (stopped(&[]).with("a", status("stopped", "uninitialized")), "does not have the cluster's data"),
         (stopped(&[]).with("a", foreign), "does not have the cluster's data"),
     ] {
-        let message = now.check_start(&record()).unwrap_err().message;
+        let message = cluster.check_start(&record()).unwrap_err().message;
         assert!(message.contains(reason), "{message}");
     }
 }
 
 #[test]
 fn only_stopped_standbys_are_started() {
-    let names = |now: Observed| Vec::from_iter(now.standbys_to_start(&record()).iter().map(|member| member.name.to_string()));
+    let names = |cluster: Observed| Vec::from_iter(cluster.standbys_to_start(&record()).iter().map(|member| member.name.to_string()));
     assert_eq!(names(stopped(&[])), ["b", "c"]);
     for other in [status("stopped", "demoted"), status("running", "replica")] {
         assert_eq!(names(stopped(&[]).with("b", other)), ["c"]);
@@ -114,9 +114,9 @@ fn only_stopped_standbys_are_started() {
 }
 
 #[test]
-fn stop_is_complete_without_servers_and_lock() {
+fn stop_completes_once_servers_are_down_and_lock_is_free() {
     assert_eq!(stopped(&[]).all_have_stopped(), Ok(()));
-    for now in [stopped(&[("leader", "a")]), stopped(&[]).without("b"), stopped(&[]).with("b", status("stop failed", "replica"))] {
-        now.all_have_stopped().unwrap_err();
+    for cluster in [stopped(&[("leader", "a")]), stopped(&[]).without("b"), stopped(&[]).with("b", status("stop failed", "replica"))] {
+        cluster.all_have_stopped().unwrap_err();
     }
 }
