@@ -74,11 +74,11 @@ impl Blanks {
         }
     }
 
-    /// Warnings about the settings that no other source has filled in `merged`.
+    /// Returns warnings about the empty settings that no other source sets in `merged`.
     ///
     /// # Errors
     ///
-    /// A value was lost.
+    /// Fails if a supplied value was lost in parsing.
     pub(super) fn check(&self, merged: &Mapping) -> Result<Vec<String>, KeyError> {
         let is_set = |path: &str| merged.find(path).is_some_and(|entry| !is_blank(path, &entry.node.to_value()));
         let is_protected = |blank: &Blank| PROTECTIONS.iter().any(|(path, effect)| is_set(path) && blank.is_covered_by(path, effect));
@@ -109,7 +109,7 @@ impl Blanks {
 }
 
 impl Blank {
-    /// The REST API's password has several spellings, and any one of them is enough.
+    /// Whether a value for `path` makes up for this empty setting. Several keys set the REST API password, and any one of them is enough.
     fn is_covered_by(&self, path: &str, effect: &str) -> bool {
         path == self.path || (effect == NO_REST_PASSWORD && self.effect == NO_REST_PASSWORD)
     }
@@ -125,7 +125,7 @@ fn is_blank(path: &str, value: &Value) -> bool {
     }
 }
 
-/// Whether the key is followed by text such as `#Secret`, `&Secret` or `!`. A remark has a space after its `#`.
+/// Whether the key is followed by text such as `#Secret`, `&Secret` or `!`. A `#` followed by a space is an intentional comment.
 fn has_unquoted_value(entry: &Entry, text: &str) -> bool {
     let written = entry.place.position().and_then(|(line, column)| {
         let line = text.lines().nth(usize::try_from(line).ok()?.checked_sub(1)?)?;

@@ -10,16 +10,16 @@ use serde_json::{Map, Value};
 /// The name of the file in the data directory.
 pub(super) const FILE_NAME: &str = "patroni.dynamic.json";
 
-/// The path of the cache in `data_dir`.
+/// Returns the path of the cache file in `data_dir`.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(FILE_NAME)
 }
 
-/// Reads the cached document; `None` if there is none.
+/// Reads the cached document. Returns `None` if the file does not exist.
 ///
 /// # Errors
 ///
-/// The file is there and cannot be read, or is not a JSON object.
+/// The file exists but cannot be read, or is not a JSON object.
 pub(super) fn load(data_dir: &Path) -> io::Result<Option<Map<String, Value>>> {
     let bytes = match fs::read(path(data_dir)) {
         Ok(bytes) => bytes,
@@ -35,7 +35,7 @@ pub(super) fn load(data_dir: &Path) -> io::Result<Option<Map<String, Value>>> {
 ///
 /// The file cannot be written. The previous file is unchanged.
 pub(super) fn store(data_dir: &Path, document: &Map<String, Value>) -> io::Result<()> {
-    // PostgreSQL's own rule: readable by the group exactly if the data directory is.
+    // As in PostgreSQL, the file is group-readable only if the data directory is.
     let group = fs::metadata(data_dir)?.permissions().mode() & 0o050 == 0o050;
     let mut file = tempfile::Builder::new().prefix(FILE_NAME).tempfile_in(data_dir)?;
     serde_json::to_writer(&mut file, document)?;
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_loaded_and_nothing_else_is_left_behind() {
+    fn stored_cache_loads_and_leaves_no_temporary_file() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(load(dir.path()).expect("no file"), None);
         for ttl in [30, 40] {
@@ -65,28 +65,28 @@ mod tests {
             store(dir.path(), &document).expect("writable");
             assert_eq!(load(dir.path()).expect("valid"), Some(document));
         }
-        let names: Vec<_> = fs::read_dir(dir.path()).expect("readable").map(|entry| entry.expect("one").file_name()).collect();
+        let names: Vec<_> = fs::read_dir(dir.path()).expect("readable").map(|entry| entry.expect("an entry").file_name()).collect();
         assert_eq!(names, [FILE_NAME]);
     }
 
     #[test]
-    fn the_mode_follows_the_data_directory() {
+    fn cache_file_mode_follows_data_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         for (directory, file) in [(0o700, 0o600), (0o750, 0o640)] {
-            fs::set_permissions(dir.path(), fs::Permissions::from_mode(directory)).expect("ours");
+            fs::set_permissions(dir.path(), fs::Permissions::from_mode(directory)).expect("chmod succeeds");
             store(dir.path(), &Map::new()).expect("writable");
-            assert_eq!(fs::metadata(path(dir.path())).expect("there").permissions().mode() & 0o777, file);
+            assert_eq!(fs::metadata(path(dir.path())).expect("the file exists").permissions().mode() & 0o777, file);
         }
     }
 
     #[test]
-    fn a_broken_file_is_an_error_and_a_missing_directory_is_nothing() {
+    fn corrupt_cache_fails_and_missing_directory_loads_none() {
         let dir = tempfile::tempdir().expect("a directory");
         for content in ["", "{", "[1]", "\u{0}"] {
             fs::write(path(dir.path()), content).expect("writable");
             assert!(load(dir.path()).is_err(), "{content:?}");
         }
-        assert_eq!(load(&dir.path().join("missing")).expect("nothing"), None);
+        assert_eq!(load(&dir.path().join("missing")).expect("a missing directory is not an error"), None);
         assert!(store(&dir.path().join("missing"), &Map::new()).is_err());
     }
 }

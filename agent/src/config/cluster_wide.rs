@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use ha_engine::postgres::cluster_wide::{CLUSTER_WIDE, find};
 use serde_json::{Map, Value};
 
-/// The parameters of a cluster that configures none.
+/// Returns the default values of the cluster-wide parameters.
 pub(super) fn defaults() -> Map<String, Value> {
     CLUSTER_WIDE.iter().filter_map(|parameter| Some((parameter.name.to_owned(), parameter.default?.into()))).collect()
 }
@@ -45,14 +45,14 @@ mod tests {
     }
 
     #[test]
-    fn too_few_connections_are_refused_and_a_hundred_stay() {
+    fn too_low_max_connections_falls_back_to_default() {
         let (merged, warnings) = dynamic(json!({"max_connections": 10}));
         assert_eq!(merged["max_connections"], "100");
         assert_eq!(warnings, ["postgresql parameter max_connections=10 failed validation, defaulting to 100"]);
     }
 
     #[test]
-    fn numbers_are_normalised_and_units_stay() {
+    fn numbers_are_normalised_and_units_are_kept() {
         let (merged, warnings) =
             dynamic(json!({"Max_Connections": "0x100", "wal_keep_size": "1GB", "wal_log_hints": false, "work_mem": "1"}));
         assert_eq!(merged["max_connections"], 256);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn local_values_win_except_for_what_is_cluster_wide() {
+    fn local_values_override_all_but_cluster_wide_parameters() {
         let (mut merged, _) = dynamic(json!({"work_mem": "4MB", "max_connections": 200}));
         let local = json!({"Work_Mem": "8MB", "max_connections": 300, "archive_mode": true});
         add_local(&mut merged, local.as_object().expect("an object"));

@@ -15,7 +15,7 @@ use super::local::LocalConfig;
 use super::validate::{self, ValidateOptions};
 use crate::console::prompt::{Console, StandardInput};
 
-/// `--validate-config`: prints one line per finding on stderr. If there are none, exits with status 0 and, if `print` is set, prints the
+/// Runs `--validate-config`: prints one line per finding on stderr. If there are none, returns status 0 and, if `print` is set, prints the
 /// merged local configuration on stdout.
 pub fn validate_config(path: Option<&Path>, environment: Environment, options: ValidateOptions, print: bool) -> ExitCode {
     validate_config_with(crate::builtin_stores(), path, environment, options, print)
@@ -31,7 +31,7 @@ pub(crate) fn validate_config_with(
 ) -> ExitCode {
     let local = match LocalConfig::load_unchecked(path, environment) {
         Ok(local) => local.with_registry(registry),
-        Err(error) => return failed(&error.to_string()),
+        Err(error) => return report_failure(&error.to_string()),
     };
     // Patroni accepts such files, so they do not affect the exit status.
     for warning in local.repeated_keys() {
@@ -39,56 +39,56 @@ pub(crate) fn validate_config_with(
     }
     let findings = validate::validate(&local, options);
     if !findings.is_empty() {
-        return failed(&findings.join("\n"));
+        return report_failure(&findings.join("\n"));
     }
     match print.then(|| io::stdout().write_all(validate::printed(&local).as_bytes())) {
-        Some(Err(error)) => failed(&error.to_string()),
+        Some(Err(error)) => report_failure(&error.to_string()),
         _ => ExitCode::SUCCESS,
     }
 }
 
-/// `--generate-sample-config`: writes to `output`, or to stdout.
+/// Runs `--generate-sample-config`: writes the sample to `output`, or to stdout.
 pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) -> ExitCode {
     let environment = match laid_over(environment) {
         Ok(environment) => environment,
-        Err(error) => return failed(&error.to_string()),
+        Err(error) => return report_failure(&error.to_string()),
     };
     let host = host();
     // The environment is applied to the sample and may contain passwords.
     let mode = if environment.tree().is_empty() { 0o666 } else { 0o600 };
     match sample::installed_major(&environment) {
         Ok(major) => write(output, mode, &sample::sample(host.as_ref(), major, &environment)),
-        Err(error) => failed(&error),
+        Err(error) => report_failure(&error),
     }
 }
 
-/// `--generate-config`: writes a configuration for a running local server to `output`, or to stdout. `dsn` is the superuser's connection
-/// string.
+/// Runs `--generate-config`: writes a configuration for a running local server to `output`, or to stdout. `dsn` is the superuser's
+/// connection string.
 pub fn generate_config(output: Option<&Path>, dsn: Option<&str>, environment: &Environment) -> ExitCode {
     let environment = match laid_over(environment) {
         Ok(environment) => environment,
-        Err(error) => return failed(&error.to_string()),
+        Err(error) => return report_failure(&error.to_string()),
     };
     let host = host();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&format!("cannot start the async runtime: {error}")),
+        Err(error) => return report_failure(&format!("cannot start the async runtime: {error}")),
     };
     let variable = |name: &str| std::env::var(name).ok();
-    // The configuration goes to stdout.
+    // Prompt on stderr, because the configuration may go to stdout.
     let mut console = Console::new(Box::new(io::stderr()), false, Box::new(StandardInput));
-    let ask = async |prompt: &str| console.unseen_answer(prompt).await.ok();
-    let found = runtime.block_on(RunningServer::find(dsn, &environment, variable, ask));
-    // An unanswered prompt must not block the exit.
+    let prompt_password = async |prompt: &str| console.unseen_answer(prompt).await.ok();
+    let found = runtime.block_on(RunningServer::find(dsn, &environment, variable, prompt_password));
+    // A prompt that still waits for input must not block the exit.
     runtime.shutdown_background();
     match found {
         // The file contains the superuser's password.
         Ok(server) => write(output, 0o600, &running::configuration(host.as_ref(), &environment, &server)),
-        Err(error) => failed(&error),
+        Err(error) => report_failure(&error),
     }
 }
 
-/// This host. Warns if its address cannot be resolved.
+/// Returns this host's name and address. Prints a warning if the address cannot be resolved.
 fn host() -> Option<Host> {
     let (host, warning) = this_host();
     if let Some(line) = warning {
@@ -116,11 +116,11 @@ fn write(output: Option<&Path>, mode: u32, text: &str) -> ExitCode {
     };
     match written {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failed(&error.to_string()),
+        Err(error) => report_failure(&error.to_string()),
     }
 }
 
-fn failed(message: &str) -> ExitCode {
+fn report_failure(message: &str) -> ExitCode {
     let _ = writeln!(io::stderr(), "{message}");
     ExitCode::FAILURE
 }

@@ -144,11 +144,11 @@ const STORE_SUFFIXES: [&str; 42] = [
     "BOOTSTRAP_LABELS",
 ];
 
-/// How the text of a variable becomes a value.
+/// The type that a variable's text is parsed as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Text,
-    Word,
+    Boolean,
     Integer,
     List,
     Mapping,
@@ -161,8 +161,8 @@ pub struct Environment {
     tree: Mapping,
     configuration: Option<String>,
     /// Credentials of a store that no other variable configures. They must not select that store.
-    lone_credentials: Mapping,
-    taken: BTreeSet<String>,
+    standalone_credentials: Mapping,
+    consumed: BTreeSet<String>,
     warnings: Vec<String>,
     blanks: Blanks,
     /// The first variable with an unknown YAML tag.
@@ -170,9 +170,9 @@ pub struct Environment {
 }
 
 impl fmt::Debug for Environment {
-    /// Names only: the values contain passwords.
+    /// Prints only the variable names, because the values contain passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Environment").field("variables", &self.taken).finish_non_exhaustive()
+        f.debug_struct("Environment").field("variables", &self.consumed).finish_non_exhaustive()
     }
 }
 
@@ -182,7 +182,7 @@ impl Environment {
         Self::read(std::env::vars_os())
     }
 
-    /// An empty environment.
+    /// Returns an empty environment.
     pub fn empty() -> Self {
         Self::read(std::iter::empty::<(OsString, OsString)>())
     }
@@ -208,7 +208,7 @@ impl Environment {
         reader.read()
     }
 
-    /// The configuration in the recognised variables.
+    /// Returns the configuration that the recognised variables set.
     pub fn tree(&self) -> &Mapping {
         &self.tree
     }
@@ -216,23 +216,23 @@ impl Environment {
     /// Overrides the settings of `files` with the variables.
     pub(super) fn apply_to(&self, files: &mut Mapping) {
         let mut variables = self.tree.clone();
-        for section in self.lone_credentials.entries().iter().filter(|section| files.get(&section.key).is_some()) {
+        for section in self.standalone_credentials.entries().iter().filter(|section| files.get(&section.key).is_some()) {
             variables.insert(section.clone());
         }
         files.patch(variables);
     }
 
-    /// A copy of this environment with `tree` as its configuration.
+    /// Returns a copy of this environment with `tree` as its configuration.
     pub(super) fn with_tree(&self, tree: Mapping) -> Self {
         Self { tree, ..self.clone() }
     }
 
-    /// The text of `PATRONI_CONFIGURATION`.
+    /// Returns the text of `PATRONI_CONFIGURATION`.
     pub fn configuration(&self) -> Option<&str> {
         self.configuration.as_deref()
     }
 
-    /// The security settings that the variables leave empty.
+    /// Returns the security settings that the variables leave empty.
     ///
     /// # Errors
     ///
@@ -241,7 +241,7 @@ impl Environment {
         self.unknown_tag.clone().map_or(Ok(&self.blanks), Err)
     }
 
-    /// Warnings about unusable variables.
+    /// Returns the warnings about unusable variables.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -249,13 +249,13 @@ impl Environment {
 
 #[derive(Default)]
 struct Reader {
-    /// Without the prefix.
+    /// The variables that are not consumed yet, by name without the prefix.
     variables: BTreeMap<String, String>,
     /// The variables that are not UTF-8, without the prefix.
     undecodable: BTreeSet<String>,
-    lone_credentials: Mapping,
+    standalone_credentials: Mapping,
     tree: Mapping,
-    taken: BTreeSet<String>,
+    consumed: BTreeSet<String>,
     warnings: Vec<String>,
     blanks: Blanks,
     /// The first variable with an unknown YAML tag.
@@ -296,11 +296,11 @@ impl Reader {
         }
         self.read_stores();
         let configuration = self.take("CONFIGURATION");
-        let Self { tree, lone_credentials, taken, warnings, blanks, unknown_tag, .. } = self;
-        Environment { tree, configuration, lone_credentials, taken, warnings, blanks, unknown_tag }
+        let Self { tree, standalone_credentials, consumed, warnings, blanks, unknown_tag, .. } = self;
+        Environment { tree, configuration, standalone_credentials, consumed, warnings, blanks, unknown_tag }
     }
 
-    /// `<SECTION>_<SUFFIX>`: every section that has one of the suffixes of a store.
+    /// Reads every `<SECTION>_<SUFFIX>` variable whose suffix is a store option, for any section name.
     fn read_stores(&mut self) {
         let names: Vec<String> = self.variables.keys().cloned().collect();
         for name in names {
@@ -313,11 +313,11 @@ impl Reader {
                 ("CITUS", "GROUP") => Kind::Integer,
                 ("CITUS", "DATABASE") => Kind::Text,
                 ("CITUS", _) => continue,
-                ("ZOOKEEPER", "USE_SSL") => Kind::Word,
+                ("ZOOKEEPER", "USE_SSL") => Kind::Boolean,
                 (_, "PORT") => Kind::Integer,
                 (_, "HOSTS" | "PORTS" | "CHECKS" | "SERVICE_TAGS" | "RETRIABLE_HTTP_CODES") => Kind::List,
                 (_, "LABELS" | "SET_ACLS" | "AUTH_DATA" | "BOOTSTRAP_LABELS") => Kind::Mapping,
-                (_, "USE_PROXIES" | "REGISTER_SERVICE" | "USE_ENDPOINTS" | "BYPASS_API_SERVICE" | "VERIFY") => Kind::Word,
+                (_, "USE_PROXIES" | "REGISTER_SERVICE" | "USE_ENDPOINTS" | "BYPASS_API_SERVICE" | "VERIFY") => Kind::Boolean,
                 _ => Kind::Text,
             };
             let path = [section.to_lowercase(), suffix.to_lowercase()];
@@ -338,7 +338,7 @@ impl Reader {
                 if self.tree.get(section).is_some() {
                     self.set(&name, &[section, key], Kind::Text);
                 } else if let Some(text) = self.take(&name).filter(|text| !text.is_empty()) {
-                    self.lone_credentials.insert_at(&[section, key], Value::String(text), &place_of(&name));
+                    self.standalone_credentials.insert_at(&[section, key], Value::String(text), &place_of(&name));
                 }
             }
         }
@@ -346,11 +346,11 @@ impl Reader {
 
     fn take(&mut self, name: &str) -> Option<String> {
         let value = self.variables.remove(name)?;
-        self.taken.insert(format!("{PREFIX}{name}"));
+        self.consumed.insert(format!("{PREFIX}{name}"));
         Some(value)
     }
 
-    /// An empty variable counts as unset.
+    /// Sets `path` from the variable `name`. An empty variable counts as unset.
     fn set(&mut self, name: &str, path: &[&str], kind: Kind) {
         let lost = match self.take(name) {
             None if self.undecodable.contains(name) => Some(Lost::Unreadable),
@@ -379,7 +379,7 @@ impl Reader {
         let unparsed = Value::String(text.to_owned());
         match kind {
             Kind::Text => Some(unparsed),
-            Kind::Word => {
+            Kind::Boolean => {
                 let word = values::bool_word(&unparsed).map(Value::Bool);
                 self.or_warn(name, word, "not a boolean")
             }
@@ -394,16 +394,16 @@ impl Reader {
         }
     }
 
-    fn or_warn(&mut self, name: &str, value: Option<Value>, what: &str) -> Option<Value> {
+    fn or_warn(&mut self, name: &str, value: Option<Value>, problem: &str) -> Option<Value> {
         if value.is_none() {
-            self.warnings.push(format!("{PREFIX}{name} is {what} and is ignored"));
+            self.warnings.push(format!("{PREFIX}{name} is {problem} and is ignored"));
         }
         value
     }
 
     /// Reads a list or a mapping written as YAML; the brackets may be left out.
-    fn yaml(&mut self, name: &str, text: &str, what: &str) -> Option<Value> {
-        let complete = match what {
+    fn yaml(&mut self, name: &str, text: &str, type_name: &str) -> Option<Value> {
+        let complete = match type_name {
             "list" if text.trim().starts_with('-') || text.contains('[') => text.to_owned(),
             "list" => format!("[{text}]"),
             _ if text.trim().starts_with('{') => text.to_owned(),
@@ -420,7 +420,7 @@ impl Reader {
                 // The value may be a credential (AUTH_DATA), so log only the first line of the error, which does not quote it.
                 let error = error.to_string();
                 let error = error.lines().next().unwrap_or_default();
-                self.warnings.push(format!("Exception when parsing {what} in {PREFIX}{name}, which is ignored: {error}"));
+                self.warnings.push(format!("Exception when parsing {type_name} in {PREFIX}{name}, which is ignored: {error}"));
                 None
             }
         }
@@ -433,7 +433,7 @@ fn place_of(name: &str) -> Place {
 
 fn kind_of(section: &str, key: &str) -> Kind {
     match (section, key) {
-        ("restapi", "allowlist_include_members") | ("ctl", "insecure") | ("log", "deduplicate_heartbeat_logs") => Kind::Word,
+        ("restapi", "allowlist_include_members") | ("ctl", "insecure") | ("log", "deduplicate_heartbeat_logs") => Kind::Boolean,
         ("restapi", "request_queue_size" | "thread_pool_size" | "handshake_timeout" | "request_timeout")
         | ("log", "max_queue_size" | "file_size" | "file_num" | "mode") => Kind::Integer,
         ("restapi", "allowlist") | ("raft", "partner_addrs") => Kind::List,
@@ -446,8 +446,8 @@ fn kind_of(section: &str, key: &str) -> Kind {
 /// Whether a log format contains `%(word)`.
 fn has_placeholder(text: &str) -> bool {
     text.split("%(").skip(1).any(|rest| {
-        let word = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-        word > 0 && rest[word..].starts_with(')')
+        let name_end = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
+        name_end > 0 && rest[name_end..].starts_with(')')
     })
 }
 

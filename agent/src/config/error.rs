@@ -1,4 +1,4 @@
-//! What can be wrong with a configuration: which key, where, and what to do about it.
+//! Configuration errors, with the affected key, its location and a hint.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,24 +9,24 @@ use super::yaml::SyntaxError;
 /// The configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The path is something else than a file or a directory.
+    /// The path is neither a file nor a directory.
     #[error("invalid config path: `{0}` is neither directory nor file")]
     InvalidPath(PathBuf),
     /// A file or directory could not be read.
     #[error("can't read `{path}`: {error}\n\nhint: check the path of the configuration and its permissions")]
     Unreadable {
-        /// Which one.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         error: std::io::Error,
     },
-    /// A file is not YAML.
+    /// A file is not valid YAML.
     #[error(transparent)]
     Syntax(#[from] SyntaxError),
-    /// A file is YAML, and not a mapping of keys to values (an empty file, for one).
+    /// A file is valid YAML but not a mapping, for example because it is empty.
     #[error("invalid config file {0}: it does not contain a dict\n\nhint: every file must contain `key: value` lines")]
     NotAMapping(String),
-    /// Nothing is configured at all.
+    /// The configuration has no settings.
     #[error("Config is empty.")]
     Empty,
     /// One key is missing or has an unusable value.
@@ -37,24 +37,24 @@ pub enum ConfigError {
 /// One key is missing or has an unusable value.
 #[derive(Debug)]
 pub struct KeyError {
-    /// Its dotted path.
+    /// The dotted path of the key.
     pub key: String,
-    /// Where it stands, or where it would have to stand.
+    /// The location of the key or, if it is missing, the location where it is expected.
     pub place: KeyPlace,
-    /// What is wrong, as a sentence that names the key.
+    /// A description of the problem that names the key.
     pub problem: String,
-    /// What to do.
+    /// A suggested fix.
     pub hint: Option<String>,
 }
 
-/// Where an offending key stands.
+/// The location of a missing or invalid key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyPlace {
     /// In a file or a variable.
     Local(Place),
     /// In the dynamic configuration in the store.
     Dynamic,
-    /// Nowhere in particular.
+    /// The location is unknown.
     Unknown,
 }
 

@@ -18,8 +18,8 @@ pub(super) const SECRET_FILES: &str = "quorate.secret_files";
 const INCLUDE: &str = "quorate.include";
 const RELATIVE_PATHS: &str = "quorate.relative_paths";
 
-/// The largest secret file, in bytes.
-const MAX_SECRET: u64 = 64 << 10;
+/// The maximum size of a secret file, in bytes.
+const MAX_SECRET_BYTES: u64 = 64 << 10;
 
 /// The settings that name certificates, keys and revocation lists, as sections and their keys.
 const TLS_FILES: [(&[&str], &[&str]); 6] = [
@@ -49,10 +49,10 @@ const OTHER_PATHS: [&str; 9] = [
 
 const REPOSITORY_PATHS: [&str; 3] = ["ca_file", "config_file", "include_path"];
 
-/// Stands for the directory of the file that sets a command.
+/// The placeholder in a command that expands to the directory of the file that sets the command.
 pub(crate) const HERE: &str = "{here}";
 
-/// The commands that may contain [`HERE`]. PostgreSQL expands percent signs in those of its own section.
+/// The commands that may contain [`HERE`]. PostgreSQL expands percent signs in those under `postgresql`.
 const COMMANDS: [&str; 7] = [
     "postgresql.parameters.archive_command",
     "postgresql.recovery_conf.restore_command",
@@ -63,17 +63,17 @@ const COMMANDS: [&str; 7] = [
     "quorate.upgrade_hook",
 ];
 
-/// The dotted paths of the settings that name TLS files.
+/// Returns the dotted paths of the settings that name TLS files.
 pub(super) fn tls_settings() -> impl Iterator<Item = String> {
     TLS_FILES.into_iter().flat_map(|(sections, keys)| sections.iter().flat_map(move |at| keys.iter().map(move |key| format!("{at}.{key}"))))
 }
 
-/// The path that the setting `key` holds, if any. `sslrootcert: system` means the operating system's CAs.
+/// Returns the path in the `value` of the setting `key`, if any. `sslrootcert: system` is not a path: it selects the system's CAs.
 pub(super) fn path_in<'a>(key: &str, value: &'a Value) -> Option<&'a Path> {
     value.as_str().filter(|text| !(text.is_empty() || (*text == "system" && key.ends_with("sslrootcert")))).map(Path::new)
 }
 
-/// The files of `quorate.include`. A relative path starts at the file that sets it.
+/// Returns the files that `quorate.include` lists. A relative path is resolved against the directory of the file that sets it.
 pub(super) fn included(tree: &Mapping) -> Result<Vec<PathBuf>, KeyError> {
     let Some(entry) = tree.find(INCLUDE) else { return Ok(Vec::new()) };
     let invalid = || error(INCLUDE, entry, "it is not a list of file names", "write it as in `[patroni.local.yml]`");
@@ -82,17 +82,17 @@ pub(super) fn included(tree: &Mapping) -> Result<Vec<PathBuf>, KeyError> {
     names.iter().map(|name| Ok(beside(&entry.place, path_in(INCLUDE, name).ok_or_else(invalid)?))).collect()
 }
 
-/// Applies `quorate.relative_paths`: makes each path absolute, starting at the file that sets it.
+/// Applies `quorate.relative_paths`: resolves each relative path against the directory of the file that sets it.
 pub(super) fn resolve_paths(tree: &mut Mapping) -> Result<(), KeyError> {
     let Some(switch) = tree.find(RELATIVE_PATHS) else { return Ok(()) };
     let invalid = || error(RELATIVE_PATHS, switch, "it is not a boolean", "write `true` or `false`");
     if !values::bool_word(&switch.node.to_value()).ok_or_else(invalid)? {
         return Ok(());
     }
-    // The dynamic configuration is for all nodes.
-    let of_node = tls_settings().filter(|key| !key.starts_with("bootstrap.")).chain(OTHER_PATHS.map(str::to_owned));
-    let of_repositories = pgbackrest::REPOSITORIES.into_iter().flat_map(|section| REPOSITORY_PATHS.map(|key| format!("{section}.{key}")));
-    for key in of_node.chain(of_repositories) {
+    // Skip `bootstrap`: it holds the dynamic configuration, which all nodes share.
+    let node_keys = tls_settings().filter(|key| !key.starts_with("bootstrap.")).chain(OTHER_PATHS.map(str::to_owned));
+    let repository_keys = pgbackrest::REPOSITORIES.into_iter().flat_map(|section| REPOSITORY_PATHS.map(|key| format!("{section}.{key}")));
+    for key in node_keys.chain(repository_keys) {
         let Some((value, place)) = tree.find(&key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { continue };
         if let Some(path) = path_in(&key, &value).filter(|path| path.is_relative()) {
             tree.insert_at(&Vec::from_iter(key.split('.')), beside(&place, path).to_string_lossy().into(), &place);
@@ -108,11 +108,11 @@ fn resolve_command(tree: &mut Mapping, key: &str) {
     let Some((value, place)) = tree.find(key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { return };
     let Some(command) = value.as_str().filter(|command| command.contains(HERE)) else { return };
     let directory: PathBuf = beside(&place, Path::new(".")).components().collect();
-    let mut word = quote(&directory.to_string_lossy());
+    let mut quoted_directory = quote(&directory.to_string_lossy());
     if key.starts_with("postgresql.") {
-        word = word.replace('%', "%%");
+        quoted_directory = quoted_directory.replace('%', "%%");
     }
-    tree.insert_at(&Vec::from_iter(key.split('.')), command.replace(HERE, &word).into(), &place);
+    tree.insert_at(&Vec::from_iter(key.split('.')), command.replace(HERE, &quoted_directory).into(), &place);
 }
 
 /// Applies `quorate.secret_files`: sets each listed setting to the content of its file. Returns warnings.
@@ -129,7 +129,7 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
         let refuse = |problem: String, hint: &str| error(SECRET_FILES, entry, &problem, hint);
         let (path, value) = (Vec::from_iter(key.split('.')), node.to_value());
         let file = path_in(key, &value).ok_or_else(|| refuse(format!("`{key}` has no file name"), example))?;
-        // A typo must neither leave a protection off nor select another store.
+        // A typo must not leave a security setting disabled or select another store.
         if !schema::is_setting(&path) {
             return Err(refuse(format!("`{key}` is not a setting"), example));
         }
@@ -145,7 +145,7 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
                 let file = beside(place, file);
                 let hint = "the file must hold the value on one line, and this user must be able to read it";
                 let secret =
-                    read_secret(&file).map_err(|why| refuse(format!("cannot read `{key}` from {}: {why}", file.display()), hint))?;
+                    read_secret(&file).map_err(|reason| refuse(format!("cannot read `{key}` from {}: {reason}", file.display()), hint))?;
                 if secret.trim() != secret {
                     warnings.push(format!("{}: the value of `{key}` includes the spaces at its beginning or end", file.display()));
                 }
@@ -156,14 +156,14 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
     Ok(warnings)
 }
 
-/// The one line of `file`, without a byte order mark, line ending and blank lines.
+/// Reads the single line of `file`, without the byte order mark, the line ending and blank lines.
 fn read_secret(file: &Path) -> io::Result<String> {
     // Opening a FIFO would block.
     if !fs::metadata(file)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
     let mut text = String::new();
-    if File::open(file)?.take(MAX_SECRET + 1).read_to_string(&mut text)? as u64 > MAX_SECRET {
+    if File::open(file)?.take(MAX_SECRET_BYTES + 1).read_to_string(&mut text)? as u64 > MAX_SECRET_BYTES {
         return Err(io::Error::other("it is larger than 64 KiB"));
     }
     let mut lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']).filter(|line| !line.trim().is_empty());
@@ -174,7 +174,7 @@ fn read_secret(file: &Path) -> io::Result<String> {
     }
 }
 
-/// `path`, starting at the directory of the file that `place` is in, or else at the working directory.
+/// Resolves `path` against the directory of the file that contains `place`, or against the working directory if `place` is a variable.
 fn beside(place: &Place, path: &Path) -> PathBuf {
     let joined = match place.source() {
         Source::File(file) => file.with_file_name("").join(path),

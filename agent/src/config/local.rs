@@ -1,4 +1,4 @@
-//! The local configuration: loaded, checked for what is doubtful, and read into typed views.
+//! The local configuration: loading, warnings and typed views of its sections.
 
 use std::fmt;
 use std::path::Path;
@@ -22,7 +22,7 @@ use super::stores::builtin_stores;
 use super::tree::{Mapping, Places, deep_equal};
 use super::{files, merge, schema, security, yaml};
 
-/// The local configuration of one node: files or variables, with the environment laid over.
+/// The local configuration of one node: its files with environment overrides, or environment variables alone.
 #[derive(Clone)]
 pub struct LocalConfig {
     origin: Origin,
@@ -35,7 +35,7 @@ pub struct LocalConfig {
 }
 
 impl fmt::Debug for LocalConfig {
-    /// Names of sections only: the values contain credentials.
+    /// Prints only the section names, because the values contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalConfig")
             .field("origin", &self.origin)
@@ -49,7 +49,7 @@ impl LocalConfig {
     ///
     /// # Errors
     ///
-    /// It cannot be read or parsed, or nothing is configured at all.
+    /// The configuration cannot be read or parsed, or is empty.
     pub fn load(path: Option<&Path>, environment: Environment) -> Result<Self, ConfigError> {
         let mut config = Self::load_unchecked(path, environment)?;
         let missing = path.filter(|path| !path.as_os_str().is_empty() && !matches!(config.origin, Origin::Path(_)));
@@ -65,18 +65,18 @@ impl LocalConfig {
         Ok(config)
     }
 
-    /// The same for the control tool and for checks, where nothing at all is a configuration too.
+    /// Like `load`, but accepts an empty configuration. For `quoratectl` and validation.
     ///
     /// # Errors
     ///
-    /// It cannot be read or parsed.
+    /// The configuration cannot be read or parsed.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn load_unchecked(path: Option<&Path>, environment: Environment) -> Result<Self, ConfigError> {
         let loaded = source::load(path, &environment)?;
         Ok(Self::new(loaded.origin, &loaded.tree, loaded.warnings, environment))
     }
 
-    /// No settings at all.
+    /// Returns a configuration without settings.
     pub(crate) fn empty() -> Self {
         Self::new(Origin::Environment, &Mapping::default(), Vec::new(), Environment::empty())
     }
@@ -88,10 +88,10 @@ impl LocalConfig {
         Self { origin, tree, places, warnings, environment, overlay: Overlay::default(), stores: Stores::new(builtin_stores()) }
     }
 
-    /// The same configuration with `change` made to its tree. Places stay those of the files.
+    /// Returns the configuration with `change` applied to its tree. Source locations still refer to the files.
     ///
-    /// Every key that `change` adds, alters or removes stays that way after a reload. Assigning the value that a key has already is no
-    /// change; [`LocalConfig::with_setting`] fixes a key in any case.
+    /// Every key that `change` adds, alters or removes stays that way after a reload. Assigning a key its current value does not count as a
+    /// change; [`LocalConfig::with_setting`] pins a key in either case.
     #[must_use]
     pub fn changed(mut self, change: impl FnOnce(&mut Map<String, Value>)) -> Self {
         let before = self.tree.clone();
@@ -100,7 +100,7 @@ impl LocalConfig {
         self
     }
 
-    /// The same configuration with the key at `path` fixed to `value`, whatever the files say now or after a reload.
+    /// Returns the configuration with the key at `path` pinned to `value`. This overrides the files, also after a reload.
     ///
     /// ```
     /// # fn example(config: agent::LocalConfig) {
@@ -114,8 +114,8 @@ impl LocalConfig {
         self
     }
 
-    /// The same configuration with `store` as its only one, whatever the files say now or after a reload. It also sets the namespace, if it
-    /// has one.
+    /// Returns the configuration with `store` as its only store. This overrides the files, also after a reload. If `store` has a namespace,
+    /// that is set too.
     #[must_use]
     pub fn with_store(self, store: impl Into<StoreConfig>) -> Self {
         let (StoreConfig { section, options, namespace, .. }, sections) = (store.into(), self.store_sections());
@@ -123,7 +123,7 @@ impl LocalConfig {
         namespace.into_iter().fold(config, |config, namespace| config.with_setting(&["namespace"], namespace))
     }
 
-    /// The same configuration without the top-level `keys`, whatever the files say now or after a reload.
+    /// Returns the configuration without the top-level `keys`. They stay removed after a reload.
     fn without_settings(mut self, keys: &[&str]) -> Self {
         keys.iter().for_each(|key| self.overlay.push(vec![(*key).to_owned()], None));
         self.overlay.apply(&mut self.tree);
@@ -136,7 +136,7 @@ impl LocalConfig {
         self
     }
 
-    /// The same configuration for a program whose stores are those of `registry`, instead of the [built-in](builtin_stores) ones.
+    /// Returns the configuration with the stores of `registry` in place of the [built-in](builtin_stores) ones.
     #[must_use]
     pub fn with_registry(self, registry: Registry) -> Self {
         self.with_stores(Stores::new(registry))
@@ -148,16 +148,17 @@ impl LocalConfig {
         Self { stores, ..self }
     }
 
-    /// Every section that names a store, in the order in which they are looked for.
+    /// Returns the name of every store section, in order of precedence.
     pub(crate) fn store_sections(&self) -> Vec<&'static str> {
         self.stores.sections()
     }
 
-    /// Reads the files again, with the environment as it was at start and the settings made in code. Nothing to read is `None`.
+    /// Reads the files again, and applies the environment from startup and the settings made in code. Returns `None` if the configuration
+    /// uses no files.
     ///
     /// # Errors
     ///
-    /// They cannot be read or parsed, or have vanished.
+    /// The files cannot be read or parsed, or no longer exist.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn read_again(&self) -> Result<Option<Self>, ConfigError> {
         match self.path() {
@@ -172,13 +173,13 @@ impl LocalConfig {
         Ok(Some(Self { overlay: self.overlay.clone(), ..next }))
     }
 
-    /// Where it came from.
+    /// Returns the source that the configuration was loaded from.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn origin(&self) -> &Origin {
         &self.origin
     }
 
-    /// The file or directory, if it came from one.
+    /// Returns the file or directory that the configuration was loaded from, if any.
     pub fn path(&self) -> Option<&Path> {
         match &self.origin {
             Origin::Path(path) => Some(path),
@@ -186,26 +187,26 @@ impl LocalConfig {
         }
     }
 
-    /// The merged tree, as `--validate-config --print` shows it. Contains credentials.
+    /// Returns the merged tree, as `--validate-config --print` shows it. It contains credentials.
     pub fn tree(&self) -> &Map<String, Value> {
         &self.tree
     }
 
-    /// The value at a dotted path.
+    /// Returns the value at a dotted path.
     pub(crate) fn value(&self, path: &str) -> Option<&Value> {
         let mut keys = path.split('.');
         let first = self.tree.get(keys.next()?)?;
         keys.try_fold(first, |value, key| value.get(key))
     }
 
-    /// The section `citus`, if it is complete. An incomplete one, a variable alone for example, counts as none.
+    /// Returns the `citus` section, if it is complete. An incomplete one, such as one set by a single variable, counts as absent.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn citus(&self) -> Option<&Value> {
         self.tree.get("citus").filter(|section| merge::is_citus(section))
     }
 
-    /// What is doubtful: unknown keys with the nearest known name, doubled keys, variables that could not be read,
-    /// security settings without effect.
+    /// Returns the warnings: unknown keys with the nearest known name, repeated keys, unreadable variables, and security settings that have
+    /// no effect.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -217,7 +218,7 @@ impl LocalConfig {
         }
     }
 
-    /// The warnings about keys that a file repeats. They often explain an error about another key.
+    /// Returns the warnings about keys that a file repeats. They often explain an error about another key.
     pub(crate) fn repeated_keys(&self) -> impl Iterator<Item = &String> {
         self.warnings.iter().filter(|warning| yaml::is_about_repeated_key(warning))
     }
@@ -227,13 +228,13 @@ impl LocalConfig {
         self.repeated_keys().for_each(|warning| tracing::warn!("{warning}"));
     }
 
-    /// The settings of `dynamic` that have no effect on this node.
+    /// Returns the settings of `dynamic` that this node's local configuration overrides.
     pub(crate) fn overrides(&self, dynamic: &Map<String, Value>) -> Vec<Override> {
         let tree = self.with_archiving(dynamic).unwrap_or_else(|_| self.tree.clone());
         overrides::find(dynamic, &tree, &self.places)
     }
 
-    /// The tree, with the settings that follow from its backup repository.
+    /// Returns the tree with the archiving settings that its backup repository implies.
     pub(super) fn with_archiving(&self, dynamic: &Map<String, Value>) -> Result<Map<String, Value>, ConfigError> {
         let mut tree = self.tree.clone();
         if let Some(repository) = self.operations()?.repository {
@@ -242,26 +243,26 @@ impl LocalConfig {
         Ok(tree)
     }
 
-    /// The superuser's login, if the configuration has a usable one.
+    /// Returns the superuser's credentials, if the configuration has valid ones.
     pub(crate) fn superuser(&self) -> Option<Credentials> {
         let section = self.root().section("postgresql").ok()??;
         Some(super::sections::postgresql::authentication(&section).ok()?.superuser)
     }
 
-    /// The environment at start.
+    /// Returns the environment as it was at startup.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn environment(&self) -> &Environment {
         &self.environment
     }
 
-    /// Whether both say the same.
+    /// Whether both configurations have equal settings.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn says_the_same_as(&self, other: &Self) -> bool {
         self.tree.len() == other.tree.len()
             && self.tree.iter().all(|(key, value)| other.tree.get(key).is_some_and(|other| deep_equal(value, other)))
     }
 
-    /// Where every key stands.
+    /// Returns the source location of every key.
     pub(super) fn places(&self) -> &Places {
         &self.places
     }
@@ -270,7 +271,7 @@ impl LocalConfig {
         Section::root(&self.tree, &self.places)
     }
 
-    /// The REST API's settings, and what is doubtful about them.
+    /// Returns the REST API settings and the warnings about them.
     ///
     /// # Errors
     ///
@@ -280,7 +281,7 @@ impl LocalConfig {
         Ok(RestApiSettings::read(&self.root())?)
     }
 
-    /// How other members are called.
+    /// Returns the settings for requests to other members.
     ///
     /// # Errors
     ///
@@ -290,7 +291,7 @@ impl LocalConfig {
         Ok(CtlSettings::read(&self.root())?)
     }
 
-    /// The router's settings, if one is configured.
+    /// Returns the router's settings, if a router is configured.
     pub(crate) fn router(&self) -> Result<Option<RouterSettings>, ConfigError> {
         Ok(RouterSettings::read(&self.root())?)
     }
@@ -307,7 +308,7 @@ impl LocalConfig {
         Ok(super::sections::volumes::read(&self.root())?)
     }
 
-    /// How is logged, and what is doubtful about it.
+    /// Returns the log settings and the warnings about them.
     ///
     /// # Errors
     ///
@@ -317,7 +318,7 @@ impl LocalConfig {
         Ok(LogSettings::read(&self.root())?)
     }
 
-    /// The store, for an agent.
+    /// Returns the store settings for an agent.
     ///
     /// # Errors
     ///
@@ -327,7 +328,7 @@ impl LocalConfig {
         self.read_store(true)
     }
 
-    /// The store, for the control tool, which has no member name.
+    /// Returns the store settings for `quoratectl`, which needs no member name.
     ///
     /// # Errors
     ///
@@ -337,12 +338,12 @@ impl LocalConfig {
         self.read_store(false)
     }
 
-    /// The section `raft`, whatever else is configured: for a witness, and for operating on the nodes themselves. It has
-    /// neither a cluster nor a member name.
+    /// Returns the settings of the `raft` section, even if another store is configured. For a witness, and for commands that operate on
+    /// Raft nodes. The result has no cluster or member name.
     ///
     /// # Errors
     ///
-    /// There is no such section.
+    /// The `raft` section is missing.
     #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn raft(&self) -> Result<StoreSettings, ConfigError> {
         Ok(StoreSettings::read_raft(&self.root(), &self.places, &self.stores)?)
@@ -353,7 +354,7 @@ impl LocalConfig {
         Ok(StoreSettings::read(&Section::root(&merged.tree, &self.places), &self.places, &self.stores, needs_name)?)
     }
 
-    /// `error`, with the place of its key if it has none yet.
+    /// Adds the source location of the key to `error`, unless it already has one.
     pub(super) fn located(&self, mut error: KeyError) -> KeyError {
         if error.place == KeyPlace::Unknown
             && let Some(place) = self.places.nearest(&error.key)

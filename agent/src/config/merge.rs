@@ -15,10 +15,10 @@ use super::error::{KeyError, KeyPlace};
 pub(super) const LOCAL_ONLY: [&str; 7] =
     ["connect_address", "proxy_address", "listen", "config_dir", "data_dir", "pgpass", "authentication"];
 
-/// The effective configuration, still as a tree.
+/// The effective configuration, before conversion to typed settings.
 #[derive(Debug)]
 pub(super) struct Merged {
-    /// Without the dynamic document's own keys, which `GlobalConfig` reads.
+    /// The merged tree. It omits the cluster-wide keys of the dynamic configuration, which `GlobalConfig` reads.
     pub(super) tree: Map<String, Value>,
     /// Warnings about rejected values.
     pub(super) warnings: Vec<String>,
@@ -65,7 +65,7 @@ pub(super) fn effective(dynamic: &Map<String, Value>, local: &Map<String, Value>
                     }
                 }
             }
-            // Cluster-wide: only the dynamic configuration can set it.
+            // These keys are cluster-wide: only the dynamic configuration can set them.
             "ttl" | "loop_wait" | "retry_timeout" | "standby_cluster" => {}
             "citus" if !is_citus(value) => {}
             key => {
@@ -75,7 +75,7 @@ pub(super) fn effective(dynamic: &Map<String, Value>, local: &Map<String, Value>
         }
     }
 
-    modernise(&mut tree, &mut postgresql);
+    convert_legacy_layouts(&mut tree, &mut postgresql);
     warnings.extend(super::sections::postgresql::ignored_by_role(&postgresql));
     postgresql.insert("parameters".to_owned(), Value::Object(parameters));
     tree.insert("postgresql".to_owned(), Value::Object(postgresql));
@@ -83,7 +83,7 @@ pub(super) fn effective(dynamic: &Map<String, Value>, local: &Map<String, Value>
 }
 
 /// Converts legacy layouts to the current one.
-fn modernise(tree: &mut Map<String, Value>, postgresql: &mut Map<String, Value>) {
+fn convert_legacy_layouts(tree: &mut Map<String, Value>, postgresql: &mut Map<String, Value>) {
     if let Some(exhibitor) = tree.get_mut("zookeeper").and_then(|section| section.as_object_mut()?.remove("exhibitor")) {
         tree.remove("zookeeper");
         tree.insert("exhibitor".to_owned(), exhibitor);
@@ -116,7 +116,7 @@ fn modernise(tree: &mut Map<String, Value>, postgresql: &mut Map<String, Value>)
     }
 }
 
-/// Whether a `citus` section is complete; others are dropped.
+/// Whether a `citus` section is complete. An incomplete one is dropped.
 pub(super) fn is_citus(value: &Value) -> bool {
     value.get("group").is_some_and(|group| group.is_i64() || group.is_u64()) && value.get("database").is_some_and(Value::is_string)
 }
@@ -155,7 +155,7 @@ mod tests {
 
     /// Must hold: C1-5
     #[test]
-    fn cluster_wide_settings_have_no_effect_in_the_local_file() {
+    fn cluster_wide_settings_are_ignored_in_local_file() {
         let tree = merged(
             json!({}),
             json!({"ttl": 99, "loop_wait": 1, "retry_timeout": 1, "standby_cluster": {"host": "x"},
@@ -171,7 +171,7 @@ mod tests {
 
     /// Must hold: C1-7
     #[test]
-    fn a_local_list_hides_the_dynamic_one_entirely() {
+    fn local_list_replaces_whole_dynamic_list() {
         let dynamic = json!({"postgresql": {"pg_hba": ["a", "b"], "recovery_conf": {"x": 1}, "pg_ident": ["c"]}});
         let local = json!({"postgresql": {"pg_hba": ["d"], "recovery_conf": {"y": 2}}});
         let tree = merged(dynamic, local);
@@ -182,7 +182,7 @@ mod tests {
 
     /// Must hold: C1-8
     #[test]
-    fn what_belongs_to_one_node_is_dropped_from_the_document_without_a_word() {
+    fn node_specific_dynamic_keys_are_silently_dropped() {
         let dynamic = json!({"postgresql": {
             "listen": "x", "authentication": {"superuser": {"username": "x"}}, "data_dir": "x", "pgpass": "x",
         }});
@@ -193,17 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn parameters_that_are_no_mapping_are_refused() {
+    fn non_mapping_parameters_are_rejected() {
         for (dynamic, local) in
             [(json!({"postgresql": {"parameters": [1]}}), json!({})), (json!({}), json!({"postgresql": {"parameters": "x"}}))]
         {
-            let error = effective(dynamic.as_object().expect("one"), local.as_object().expect("one")).expect_err("refused");
+            let error = effective(dynamic.as_object().expect("an object"), local.as_object().expect("an object")).expect_err("refused");
             assert!(error.to_string().contains("postgresql.parameters is not a dictionary"), "{error}");
         }
     }
 
     #[test]
-    fn users_of_the_first_layout_are_found() {
+    fn legacy_user_layout_is_converted() {
         let tree = merged(
             json!({}),
             json!({"postgresql": {
@@ -220,14 +220,14 @@ mod tests {
     }
 
     #[test]
-    fn exhibitor_inside_zookeeper_is_a_section_of_its_own() {
+    fn exhibitor_under_zookeeper_becomes_top_level_section() {
         let tree = merged(json!({}), json!({"zookeeper": {"exhibitor": {"port": 8181}}}));
         assert_eq!(tree["exhibitor"], json!({"port": 8181}));
         assert_eq!(tree.get("zookeeper"), None);
     }
 
     #[test]
-    fn an_incomplete_citus_section_is_dropped() {
+    fn incomplete_citus_section_is_dropped() {
         assert_eq!(merged(json!({}), json!({"citus": {"group": "0"}})).get("citus"), None);
         assert!(merged(json!({}), json!({"citus": {"group": 0, "database": "d"}})).get("citus").is_some());
     }

@@ -13,9 +13,9 @@ use super::section::Section;
 use super::sections::rest_api::RestApiSettings;
 use super::sections::{bootstrap, postgresql, tags, volumes, watchdog};
 
-/// The settings of this node under `dynamic`, with warnings about adjusted or rejected values.
+/// Returns this node's settings for the `dynamic` configuration, with warnings about adjusted or rejected values.
 pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<(EffectiveSettings, Vec<String>), ConfigError> {
-    let (mut global, mut warnings) = GlobalConfig::from_document(dynamic).map_err(unusable)?;
+    let (mut global, mut warnings) = GlobalConfig::from_document(dynamic).map_err(dynamic_key_error)?;
     let merged = merge::effective(dynamic, &local.with_archiving(dynamic)?).map_err(|error| local.located(error))?;
     warnings.extend(merged.warnings);
     let root = Section::root(&merged.tree, local.places());
@@ -32,8 +32,8 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
     let scope = root.required_text("scope")?;
     let (rest_api, _) = RestApiSettings::read(&root)?;
     let postgresql = postgresql::read(&root, &scope, global.standby_cluster.as_ref())?;
-    let (watchdog, doubt) = watchdog::read(&root)?;
-    warnings.extend(doubt);
+    let (watchdog, watchdog_warning) = watchdog::read(&root)?;
+    warnings.extend(watchdog_warning);
     let settings = EffectiveSettings {
         global,
         name: MemberName::from(root.required_text("name")?),
@@ -47,7 +47,7 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
     Ok((settings, warnings))
 }
 
-/// All errors that prevent startup, except those that another error hides.
+/// Returns all errors that prevent startup, except those that an earlier error masks.
 pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
     let merged = match merge::effective(&Map::new(), local.tree()) {
         Ok(merged) => merged,
@@ -58,7 +58,7 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
     // A missing `scope` must not hide errors in the `postgresql` section.
     let postgresql = postgresql::read(&root, scope.as_deref().unwrap_or_default(), None);
     let passfile = postgresql.as_ref().ok().and_then(|settings| check_passfile(local, &settings.pgpass).err());
-    let of_keys = [
+    let key_errors = [
         scope.err(),
         root.required_text("name").err(),
         check_citus(&root).err(),
@@ -76,10 +76,10 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
     ];
     let store = local.store().and_then(|store| Ok(super::stores::check(&store)?));
     let others = [local.log().err(), local.ctl().err(), local.router().err(), local.operations().err(), store.err()];
-    of_keys.into_iter().flatten().map(ConfigError::from).chain(others.into_iter().flatten()).collect()
+    key_errors.into_iter().flatten().map(ConfigError::from).chain(others.into_iter().flatten()).collect()
 }
 
-/// This node's site.
+/// Returns this node's site.
 pub(super) fn site(local: &LocalConfig) -> Result<Option<String>, KeyError> {
     match local.tree().get("site") {
         None | Some(Value::Null) => Ok(None),
@@ -119,7 +119,7 @@ fn keep_divergent_wal(root: &Section<'_>) -> Result<Option<PathBuf>, KeyError> {
     }
 }
 
-/// Messages to log at startup and on reload: contradictions, ineffective settings and unsupported features.
+/// Returns the messages to log at startup and on reload: conflicts, ineffective settings and unsupported features.
 pub(super) fn remarks(local: &LocalConfig) -> Vec<(tracing::Level, String)> {
     let mut remarks = Vec::new();
     if let Some(Value::Object(configured)) = local.tree().get("tags") {
@@ -149,7 +149,7 @@ pub(super) fn check_watchdog(local: &LocalConfig) -> Result<(), KeyError> {
     watchdog::check(&local.root())
 }
 
-/// Rejects an unusable password file now, rather than at the first login.
+/// Rejects an unusable password file path early, rather than at the first login.
 pub(super) fn check_passfile(local: &LocalConfig, path: &Path) -> Result<(), KeyError> {
     if !path.exists() || path.is_file() {
         return Ok(());
@@ -158,7 +158,7 @@ pub(super) fn check_passfile(local: &LocalConfig, path: &Path) -> Result<(), Key
     Err(local.root().error("postgresql.pgpass", problem, None))
 }
 
-fn unusable(error: UnusableDocument) -> KeyError {
+fn dynamic_key_error(error: UnusableDocument) -> KeyError {
     KeyError { problem: error.to_string(), key: error.key, place: KeyPlace::Dynamic, hint: None }
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 pub(super) struct Overlay(Vec<(Vec<String>, Option<Value>)>);
 
 impl Overlay {
-    /// Sets the key at `path`, or removes it.
+    /// Records that the key at `path` is set to `value`, or removed if `value` is `None`.
     pub(super) fn push(&mut self, path: Vec<String>, value: Option<Value>) {
         self.0.push((path, value));
     }

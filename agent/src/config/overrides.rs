@@ -1,4 +1,4 @@
-//! Finds the dynamic settings that have no effect on a node, because its local configuration wins. See [`merge`](super::merge).
+//! Finds the dynamic settings that a node's local configuration overrides. See [`merge`](super::merge).
 
 use std::fmt;
 use std::path::Path;
@@ -21,7 +21,7 @@ const ROLES: [&str; 3] = ["primary", "replica", "standby_leader"];
 pub(crate) struct Override {
     dynamic_key: String,
     local_key: String,
-    /// The file and line, or the variable.
+    /// The location of the local setting: a file and line, or a variable.
     place: Option<String>,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Display for Override {
     }
 }
 
-/// The settings of `dynamic` to which `local` gives another value.
+/// Returns the settings of `dynamic` that `local` overrides with a different value.
 pub(super) fn find(dynamic: &Map<String, Value>, local: &Map<String, Value>, places: &Places) -> Vec<Override> {
     let mut found = Vec::new();
     if let Some(sections) = Sections::named("postgresql", dynamic, local) {
@@ -54,7 +54,7 @@ pub(super) fn find(dynamic: &Map<String, Value>, local: &Map<String, Value>, pla
     found.into_iter().map(|found| Override { place: places.nearest(&found.local_key).map(ToString::to_string), ..found }).collect()
 }
 
-/// One section, in both configurations.
+/// The dynamic and the local version of one section.
 struct Sections<'a> {
     name: &'static str,
     dynamic: &'a Map<String, Value>,
@@ -66,7 +66,7 @@ impl<'a> Sections<'a> {
         Some(Self { name, dynamic: dynamic.get(name)?.as_object()?, local: local.get(name)?.as_object()? })
     }
 
-    fn found(&self, dynamic_key: &str, local_key: &str) -> Override {
+    fn new_override(&self, dynamic_key: &str, local_key: &str) -> Override {
         let name = self.name;
         Override { dynamic_key: format!("{name}.{dynamic_key}"), local_key: format!("{name}.{local_key}"), place: None }
     }
@@ -76,31 +76,33 @@ impl<'a> Sections<'a> {
     }
 
     fn compare(&self, dynamic_key: &str, local_key: &str) -> Option<Override> {
-        let is_kept = is_kept(self.dynamic_value(dynamic_key)?, self.local.get(local_key)?);
-        (!is_kept).then(|| self.found(dynamic_key, local_key))
+        let is_preserved = is_preserved(self.dynamic_value(dynamic_key)?, self.local.get(local_key)?);
+        (!is_preserved).then(|| self.new_override(dynamic_key, local_key))
     }
 
-    /// The keys whose local value replaces the dynamic one entirely. The review of the dynamic configuration reports [`LOCAL_ONLY`] keys.
+    /// Returns the overrides of keys whose local value replaces the dynamic one entirely. Skips the [`LOCAL_ONLY`] keys, which the review
+    /// of the dynamic configuration reports.
     fn whole_keys(&self) -> impl Iterator<Item = Override> {
         let is_replaced = |key: &&String| !LOCAL_ONLY.contains(&key.as_str()) && !["parameters", "use_slots"].contains(&key.as_str());
         self.dynamic.keys().filter(is_replaced).filter_map(|key| self.compare(key, key))
     }
 
-    /// The dynamic parameters that differ in the local mapping `local_key`. Local values of cluster-wide parameters are ignored.
+    /// Returns the overrides of dynamic parameters by the local mapping `local_key`. Local values of cluster-wide ones are ignored.
     fn parameters(&self, local_key: &str) -> Vec<Override> {
         let mut found = Vec::new();
         for (name, value) in self.dynamic.get("parameters").and_then(Value::as_object).into_iter().flatten() {
             let Some((local_name, local_value)) = parameter(self.local.get(local_key), name) else { continue };
             let has_dynamic_value_for_role = local_key != "parameters" && parameter(self.dynamic.get(local_key), name).is_some();
-            if value.is_null() || cluster_wide::find(name).is_some() || has_dynamic_value_for_role || is_kept(value, local_value) {
+            if value.is_null() || cluster_wide::find(name).is_some() || has_dynamic_value_for_role || is_preserved(value, local_value) {
                 continue;
             }
-            found.push(self.found(&format!("parameters.{name}"), &format!("{local_key}.{local_name}")));
+            found.push(self.new_override(&format!("parameters.{name}"), &format!("{local_key}.{local_name}")));
         }
         found
     }
 
-    /// A local setting for one role wins over the dynamic one for all roles, unless the dynamic configuration covers that role too.
+    /// Returns the overrides by role-specific local settings. Such a setting overrides the dynamic one for all roles, unless the dynamic
+    /// configuration also has a setting for that role.
     fn by_role(&self) -> Vec<Override> {
         let mut found = Vec::new();
         for role in ROLES {
@@ -115,27 +117,28 @@ impl<'a> Sections<'a> {
         found
     }
 
-    /// The agent does not write the rules if a parameter names another file than its own.
+    /// Returns the overrides by a local `hba_file` or `ident_file`. The agent does not write the dynamic rules if that parameter names a
+    /// file other than the default one.
     fn redirected_files(&self) -> impl Iterator<Item = Override> {
         [("pg_hba", "hba_file"), ("pg_ident", "ident_file")].into_iter().filter_map(|(key, name)| {
             self.dynamic_value(key)?;
             let (local_name, file) = parameter(self.local.get("parameters"), name)?;
             let directory = self.local.get("config_dir").or(self.local.get("data_dir"))?.as_str()?;
             let own_file = std::path::absolute(directory).ok()?.join(format!("{key}.conf"));
-            (Path::new(file.as_str()?) != own_file).then(|| self.found(key, &format!("parameters.{local_name}")))
+            (Path::new(file.as_str()?) != own_file).then(|| self.new_override(key, &format!("parameters.{local_name}")))
         })
     }
 }
 
-/// The entry for `name` in a mapping of parameters. Names are case-insensitive, and the last one counts.
+/// Returns the entry for `name` in a mapping of parameters. Names are case-insensitive, and the last entry wins.
 fn parameter<'a>(parameters: Option<&'a Value>, name: &str) -> Option<(&'a String, &'a Value)> {
     parameters?.as_object()?.iter().rfind(|(other, _)| other.eq_ignore_ascii_case(name))
 }
 
 /// Whether `local` has the same effect as `dynamic`, or only adds keys to it.
-fn is_kept(dynamic: &Value, local: &Value) -> bool {
+fn is_preserved(dynamic: &Value, local: &Value) -> bool {
     if let (Value::Object(dynamic), Value::Object(local)) = (dynamic, local) {
-        return dynamic.iter().all(|(key, value)| local.get(key).is_some_and(|other| is_kept(value, other)));
+        return dynamic.iter().all(|(key, value)| local.get(key).is_some_and(|other| is_preserved(value, other)));
     }
     let is_same_switch = values::bool_word(dynamic).is_some_and(|switch| values::bool_word(local) == Some(switch));
     deep_equal(dynamic, local) || is_same_switch || is_same_quantity(dynamic, local)
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn only_local_values_that_differ_and_win_are_reported() {
+    fn only_differing_effective_local_values_are_reported() {
         let parameters = |parameters: Value| json!({"parameters": parameters});
         for (dynamic, local, expected) in [
             (json!({"pg_hba": ["a"]}), json!({"pg_hba": ["b"]}), Some("pg_hba")),
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_report_names_both_settings_and_no_value() {
+    fn override_message_names_both_keys_without_values() {
         let section = |value: &str| json!({"quorate": {"keep_divergent_wal": value, "hang_timeout": value}});
         let texts = Vec::from_iter(overridden(&section("/one"), &section("/other")).iter().map(ToString::to_string));
         assert_eq!(

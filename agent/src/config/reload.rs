@@ -14,9 +14,9 @@ use super::tree::{deep_equal, join};
 use super::{cache, node, yaml};
 
 /// Keys that need an agent restart: the member's name and its location in the store.
-const BOUND_TO: [&str; 4] = ["site", "scope", "namespace", "name"];
+const RESTART_ONLY_KEYS: [&str; 4] = ["site", "scope", "namespace", "name"];
 /// Keys of `postgresql` that need an agent restart: they identify the server and how to reach it.
-const BOUND_TO_IN_POSTGRESQL: [&str; 7] = ["name", "data_dir", "config_dir", "config_base_name", "bin_dir", "database", "pgpass"];
+const RESTART_ONLY_POSTGRESQL_KEYS: [&str; 7] = ["name", "data_dir", "config_dir", "config_base_name", "bin_dir", "database", "pgpass"];
 
 /// The settings of one agent. The engine reads them, and the agent reloads them.
 #[derive(Debug)]
@@ -33,13 +33,13 @@ struct State {
     local: Arc<LocalConfig>,
     /// The reloaded local configuration, until it is applied.
     next: Option<Arc<LocalConfig>>,
-    /// The warnings that were logged last, so that they are logged once.
-    warned: Vec<String>,
+    /// The most recently logged warnings, kept to avoid logging them again.
+    logged_warnings: Vec<String>,
     /// The last accepted dynamic configuration. Reloaded files must be valid with it.
     dynamic: Map<String, Value>,
-    /// Whether the warning that `bootstrap.dcs` has no effect was logged or is no longer needed.
-    told_of_bootstrap: bool,
-    /// Whether the configuration of a cluster has been seen.
+    /// Whether the notice that `bootstrap.dcs` has no effect was logged or is no longer needed.
+    bootstrap_notice_done: bool,
+    /// Whether the agent has read an existing cluster's dynamic configuration.
     is_member: bool,
 }
 
@@ -52,7 +52,7 @@ impl AgentSettings {
     pub fn new(local: LocalConfig) -> Result<Self, ConfigError> {
         // Log warnings first: a misspelled key often explains the error about a missing one.
         local.log_repeated_keys();
-        log_remarks(&local);
+        log_warnings_and_notices(&local);
         let (settings, _) = node::effective(&local, &Map::new())?;
         local.store()?;
         local.ctl()?;
@@ -72,25 +72,25 @@ impl AgentSettings {
         // An invalid `bootstrap` section must not prevent an existing cluster from starting.
         let bootstrap =
             || settings.bootstrap.map(|section| section.dcs).filter(|document| is_usable(&local, document, Some("bootstrap.dcs")));
-        let initial = adjusted(cached.or_else(bootstrap).unwrap_or_default());
+        let initial = with_effective_timings(cached.or_else(bootstrap).unwrap_or_default());
         let state = Mutex::new(State {
             local: Arc::new(local),
             next: None,
-            warned: Vec::new(),
+            logged_warnings: Vec::new(),
             dynamic: Map::new(),
-            told_of_bootstrap: false,
+            bootstrap_notice_done: false,
             is_member: false,
         });
         Ok(Self { state, initial, has_cache })
     }
 
-    /// The current local configuration, for the components outside the engine.
+    /// Returns the current local configuration, for the components outside the engine.
     pub fn local(&self) -> Arc<LocalConfig> {
         Arc::clone(&self.lock().local)
     }
 
-    /// [`SettingsSource::reload_local`]. If the published URL would change, `can_serve` gets the current and the new REST settings, and
-    /// its error rejects the files: the other members must not get a URL that the server does not answer.
+    /// Implements [`SettingsSource::reload_local`]. If the published URL would change, calls `can_serve` with the current and the new REST
+    /// settings. An error from it rejects the files, so that other members never receive a URL that the server does not serve.
     pub(crate) fn reload_if_served(
         &self,
         can_serve: impl FnOnce(&RestApiSettings, &RestApiSettings) -> Result<(), String>,
@@ -109,24 +109,25 @@ impl AgentSettings {
         if served.api_url() != wanted.api_url() {
             can_serve(&served, &wanted).map_err(|message| SettingsError { message })?;
         }
-        let (next, waiting) = bound(next, &current);
-        if !waiting.is_empty() {
-            warn!("`{}`: the change takes effect when the agent is restarted", waiting.join("`, `"));
+        let (next, pending_restart) = keep_restart_only_keys(next, &current);
+        if !pending_restart.is_empty() {
+            warn!("`{}`: the change takes effect when the agent is restarted", pending_restart.join("`, `"));
         }
         if next.says_the_same_as(&current) {
             return Ok(false);
         }
-        log_remarks(&next);
+        log_warnings_and_notices(&next);
         self.lock().next = Some(Arc::new(next));
         Ok(true)
     }
 
-    /// The settings under a dynamic configuration that is not in effect.
+    /// Returns the settings that `dynamic` would produce, without applying it.
     pub(crate) fn preview(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, ConfigError> {
         Ok(Arc::new(node::effective(&self.local(), dynamic)?.0))
     }
 
-    /// The files that the next agent would read, and its settings if they differ from those in effect. Blocks.
+    /// Returns the local configuration that a restarted agent would read, and its settings if it differs from the current one. Blocks on
+    /// file I/O.
     pub(crate) fn on_disk(&self) -> Result<(Arc<LocalConfig>, Option<Arc<EffectiveSettings>>), ConfigError> {
         let current = self.local();
         let Some(next) = current.read_again()?.filter(|next| !next.says_the_same_as(&current)) else { return Ok((current, None)) };
@@ -149,41 +150,41 @@ impl AgentSettings {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers the accepted document, and logs warnings that were not logged for the last one.
-    fn accepted(&self, dynamic: &Map<String, Value>, warnings: Vec<String>) {
+    /// Records the accepted dynamic configuration, and logs the warnings that were not logged for the previous one.
+    fn record_accepted(&self, dynamic: &Map<String, Value>, warnings: Vec<String>) {
         let mut state = self.lock();
         state.dynamic.clone_from(dynamic);
         for line in &warnings {
-            if !state.warned.contains(line) {
+            if !state.logged_warnings.contains(line) {
                 warn!("{line}");
             }
         }
-        state.warned = warnings;
+        state.logged_warnings = warnings;
     }
 
-    /// Warns once if `bootstrap.dcs` differs from the cluster's configuration: it is read only at cluster creation.
-    fn tell_of_bootstrap(&self, settings: &EffectiveSettings, dynamic: &Map<String, Value>) {
+    /// Logs once if `bootstrap.dcs` differs from the cluster's configuration, because the section is read only at cluster creation.
+    fn log_bootstrap_differences(&self, settings: &EffectiveSettings, dynamic: &Map<String, Value>) {
         let mut state = self.lock();
-        let Some(section) = settings.bootstrap.as_ref().filter(|_| !state.told_of_bootstrap && !dynamic.is_empty()) else { return };
-        // As it would have been stored.
+        let Some(section) = settings.bootstrap.as_ref().filter(|_| !state.bootstrap_notice_done && !dynamic.is_empty()) else { return };
+        // Compare the section in the form in which it would have been stored.
         let wanted = GlobalConfig::adjusted_document(&section.dcs);
-        let others = bootstrap::without_effect(wanted.as_ref().unwrap_or(&section.dcs), dynamic);
+        let differences = bootstrap::without_effect(wanted.as_ref().unwrap_or(&section.dcs), dynamic);
         // Later differences come from edits of the dynamic configuration.
-        state.told_of_bootstrap = state.is_member || !others.is_empty();
-        if !others.is_empty() {
+        state.bootstrap_notice_done = state.is_member || !differences.is_empty();
+        if !differences.is_empty() {
             info!(
                 "`bootstrap.dcs` is read only when the cluster is created. The cluster has different values for {}; \
                  change them with `quoratectl edit-config`",
-                others.join(", ")
+                differences.join(", ")
             );
         }
     }
 }
 
 /// Whether `document` is a valid dynamic configuration. If not, logs the error and its source.
-fn is_usable(local: &LocalConfig, document: &Map<String, Value>, stands_at: Option<&str>) -> bool {
+fn is_usable(local: &LocalConfig, document: &Map<String, Value>, key_prefix: Option<&str>) -> bool {
     let Err(mut error) = node::effective(local, document) else { return true };
-    if let (ConfigError::Key(key), Some(prefix)) = (&mut error, stands_at)
+    if let (ConfigError::Key(key), Some(prefix)) = (&mut error, key_prefix)
         && let Some(place) = local.places().nearest(&join(prefix, &key.key))
     {
         key.place = KeyPlace::Local(place.clone());
@@ -192,8 +193,8 @@ fn is_usable(local: &LocalConfig, document: &Map<String, Value>, stands_at: Opti
     false
 }
 
-/// `document` with the effective timings. Logs each adjusted value.
-fn adjusted(document: Map<String, Value>) -> Map<String, Value> {
+/// Returns `document` with the effective timings. Logs each adjusted value.
+fn with_effective_timings(document: Map<String, Value>) -> Map<String, Value> {
     for line in GlobalConfig::from_document(&document).map(|(_, warnings)| warnings).unwrap_or_default() {
         warn!("{line}");
     }
@@ -201,7 +202,7 @@ fn adjusted(document: Map<String, Value>) -> Map<String, Value> {
 }
 
 /// Logs the warnings about `local`, except for repeated keys.
-fn log_remarks(local: &LocalConfig) {
+fn log_warnings_and_notices(local: &LocalConfig) {
     for line in local.warnings().iter().filter(|line| !yaml::is_about_repeated_key(line)) {
         warn!("{line}");
     }
@@ -214,33 +215,39 @@ fn log_remarks(local: &LocalConfig) {
     }
 }
 
-/// `next` with the restart-only keys of `current`, and the paths at which they differed.
-fn bound(next: LocalConfig, current: &LocalConfig) -> (LocalConfig, Vec<String>) {
-    let mut waiting = Vec::new();
+/// Returns `next` with the restart-only keys of `current`, and the paths of those that differed.
+fn keep_restart_only_keys(next: LocalConfig, current: &LocalConfig) -> (LocalConfig, Vec<String>) {
+    let mut pending_restart = Vec::new();
     let next = next.changed_until_reload(|tree| {
-        keep(tree, current.tree(), "", &BOUND_TO, &mut waiting);
-        if let (Some(Value::Object(next)), Some(Value::Object(former))) = (tree.get_mut("postgresql"), current.tree().get("postgresql")) {
-            keep(next, former, "postgresql", &BOUND_TO_IN_POSTGRESQL, &mut waiting);
+        restore_keys(tree, current.tree(), "", &RESTART_ONLY_KEYS, &mut pending_restart);
+        if let (Some(Value::Object(next)), Some(Value::Object(previous))) = (tree.get_mut("postgresql"), current.tree().get("postgresql")) {
+            restore_keys(next, previous, "postgresql", &RESTART_ONLY_POSTGRESQL_KEYS, &mut pending_restart);
         }
     });
-    (next, waiting)
+    (next, pending_restart)
 }
 
-/// Restores `keys` under `path` from `former`, and adds those that differed to `waiting`.
-fn keep(tree: &mut Map<String, Value>, former: &Map<String, Value>, path: &str, keys: &[&str], waiting: &mut Vec<String>) {
+/// Restores `keys` under `path` from `previous`, and adds those that differed to `pending_restart`.
+fn restore_keys(
+    tree: &mut Map<String, Value>,
+    previous: &Map<String, Value>,
+    path: &str,
+    keys: &[&str],
+    pending_restart: &mut Vec<String>,
+) {
     for key in keys {
-        let is_same = match (tree.get(*key), former.get(*key)) {
+        let is_same = match (tree.get(*key), previous.get(*key)) {
             (Some(new), Some(old)) => deep_equal(new, old),
             (new, old) => new.is_none() && old.is_none(),
         };
         if is_same {
             continue;
         }
-        match former.get(*key) {
+        match previous.get(*key) {
             Some(old) => tree.insert((*key).to_owned(), old.clone()),
             None => tree.remove(*key),
         };
-        waiting.push(join(path, key));
+        pending_restart.push(join(path, key));
     }
 }
 
@@ -252,8 +259,8 @@ impl SettingsSource for AgentSettings {
     fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         let local = self.local();
         let (settings, warnings) = node::effective(&local, dynamic).map_err(|error| settings_error(&error))?;
-        self.accepted(dynamic, warnings);
-        self.tell_of_bootstrap(&settings, dynamic);
+        self.record_accepted(dynamic, warnings);
+        self.log_bootstrap_differences(&settings, dynamic);
         Ok(Arc::new(settings))
     }
 
@@ -272,11 +279,11 @@ impl SettingsSource for AgentSettings {
     fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         let next = self.lock().next.take();
         if let Some(next) = next {
-            // The document may be newer than the one that the files were checked with.
+            // The dynamic configuration may have changed since the files were validated.
             node::effective(&next, dynamic).map_err(|error| settings_error(&error))?;
             let mut state = self.lock();
             state.local = next;
-            state.told_of_bootstrap = false;
+            state.bootstrap_notice_done = false;
         }
         self.effective(dynamic)
     }
@@ -292,7 +299,7 @@ impl SettingsSource for AgentSettings {
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {
         {
             let mut state = self.lock();
-            (state.told_of_bootstrap, state.is_member) = (true, true);
+            (state.bootstrap_notice_done, state.is_member) = (true, true);
         }
         let adjusted = GlobalConfig::adjusted_document(dynamic).map_err(|error| SettingsError { message: error.to_string() })?;
         let local = self.local();

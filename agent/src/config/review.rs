@@ -1,4 +1,5 @@
-//! Reviews a dynamic configuration. The agents accept any document, as Patroni does, and fall back to defaults. This module says where.
+//! Reviews a dynamic configuration. The agents accept any document, as Patroni does, and fall back to defaults. This module reports the
+//! values that they ignore or replace.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +11,11 @@ use serde_json::{Map, Value, json};
 use super::sections::{operation, volumes};
 use super::{merge, overrides, schema, secrets, spelling};
 
-/// The limit of mistakes in one review.
-const MOST: usize = 50;
+/// The maximum number of mistakes that one review reports.
+const MAX_MISTAKES: usize = 50;
 
-/// The longest value that a message quotes, in characters.
-const QUOTED: usize = 60;
+/// The maximum length of a value that a message quotes, in characters.
+const MAX_QUOTED_CHARS: usize = 60;
 
 /// The keys of `quorate` that hold a cron expression.
 pub(crate) const SCHEDULES: [&str; 3] = ["backup_schedule", "backup_full_schedule", "backup_rehearsal_schedule"];
@@ -22,17 +23,17 @@ pub(crate) const SCHEDULES: [&str; 3] = ["backup_schedule", "backup_full_schedul
 /// One finding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Mistake {
-    /// The key, what is wrong, and the effect.
+    /// The message, which names the key, the problem and its effect.
     pub(crate) text: String,
-    /// A value is not used as written. Otherwise a key is only unknown.
+    /// Whether a value is not used as written. If false, the key is only unknown or misplaced.
     pub(crate) is_invalid: bool,
 }
 
-/// What a value must be.
+/// The expected type of a value.
 #[derive(Clone, Copy)]
-enum Wanted {
-    Switch,
-    Mode,
+enum Expected {
+    Boolean,
+    SyncMode,
     Number,
     Count,
     Seconds,
@@ -40,49 +41,51 @@ enum Wanted {
     List,
 }
 
-impl Wanted {
-    /// What is expected, if `value` is something else.
-    fn complaint(self, value: &Value) -> Option<&'static str> {
+impl Expected {
+    /// Returns a description of the expected type if `value` does not match it.
+    fn mismatch(self, value: &Value) -> Option<&'static str> {
         let at_least_zero = |unit| values::int(value, unit).is_some_and(|number| number >= 0);
-        let (fits, wanted) = match self {
-            Self::Switch => (values::bool_word(value).is_some(), "true or false"),
-            Self::Mode => (values::bool_word(value).is_some() || values::text(value).eq_ignore_ascii_case("quorum"), "on, off or quorum"),
+        let (fits, expected) = match self {
+            Self::Boolean => (values::bool_word(value).is_some(), "true or false"),
+            Self::SyncMode => {
+                (values::bool_word(value).is_some() || values::text(value).eq_ignore_ascii_case("quorum"), "on, off or quorum")
+            }
             Self::Number => (values::int(value, None).is_some(), "a whole number without a unit"),
             Self::Count => (at_least_zero(None), "0 or a positive whole number without a unit"),
             Self::Seconds => (at_least_zero(Some("s")), "a duration"),
             Self::Mapping => (value.is_object() || !values::is_set(value), "a mapping"),
             Self::List => (value.is_array() || !values::is_set(value), "a list"),
         };
-        (!fits).then_some(wanted)
+        (!fits).then_some(expected)
     }
 }
 
-/// Each key, what it must be, and the effect of anything else.
-const RULES: [(&str, Wanted, &str); 24] = [
-    ("synchronous_mode", Wanted::Mode, "synchronous replication is off"),
-    ("synchronous_mode_strict", Wanted::Switch, "strict mode is off"),
-    ("synchronous_node_count", Wanted::Count, "1 is used"),
-    ("failsafe_mode", Wanted::Switch, "failsafe mode is off"),
-    ("pause", Wanted::Switch, "the cluster is not paused"),
-    ("check_timeline", Wanted::Switch, "timelines are not checked"),
-    ("manage_synchronized_standby_slots", Wanted::Switch, "it is off"),
-    ("maximum_lag_on_failover", Wanted::Number, "1048576 bytes are used"),
-    ("maximum_lag_on_syncnode", Wanted::Number, "the lag is not limited"),
-    ("max_timelines_history", Wanted::Count, "the whole history is kept"),
-    ("primary_start_timeout", Wanted::Count, "300 seconds are used"),
-    ("master_start_timeout", Wanted::Count, "300 seconds are used"),
-    ("primary_stop_timeout", Wanted::Number, "there is no timeout"),
-    ("master_stop_timeout", Wanted::Number, "there is no timeout"),
-    ("primary_race_backoff", Wanted::Count, "there is no backoff"),
-    ("member_slots_ttl", Wanted::Seconds, "30 minutes are used"),
-    ("slots", Wanted::Mapping, "no permanent slot is created or dropped until it is corrected"),
-    ("ignore_slots", Wanted::List, "no unknown slot is dropped until it is corrected"),
-    ("standby_cluster", Wanted::Mapping, "this is not a standby cluster"),
-    ("quorate.sync_second_site", Wanted::Switch, "it is off"),
-    ("postgresql.use_slots", Wanted::Switch, "members use no slots, and other slots stay until it is corrected"),
-    ("postgresql.use_pg_rewind", Wanted::Switch, "any other text counts as true"),
-    ("postgresql.remove_data_directory_on_rewind_failure", Wanted::Switch, "any other text counts as true"),
-    ("postgresql.remove_data_directory_on_diverged_timelines", Wanted::Switch, "any other text counts as true"),
+/// Each key, its expected type, and the effect of an invalid value.
+const RULES: [(&str, Expected, &str); 24] = [
+    ("synchronous_mode", Expected::SyncMode, "synchronous replication is off"),
+    ("synchronous_mode_strict", Expected::Boolean, "strict mode is off"),
+    ("synchronous_node_count", Expected::Count, "1 is used"),
+    ("failsafe_mode", Expected::Boolean, "failsafe mode is off"),
+    ("pause", Expected::Boolean, "the cluster is not paused"),
+    ("check_timeline", Expected::Boolean, "timelines are not checked"),
+    ("manage_synchronized_standby_slots", Expected::Boolean, "it is off"),
+    ("maximum_lag_on_failover", Expected::Number, "1048576 bytes are used"),
+    ("maximum_lag_on_syncnode", Expected::Number, "the lag is not limited"),
+    ("max_timelines_history", Expected::Count, "the whole history is kept"),
+    ("primary_start_timeout", Expected::Count, "300 seconds are used"),
+    ("master_start_timeout", Expected::Count, "300 seconds are used"),
+    ("primary_stop_timeout", Expected::Number, "there is no timeout"),
+    ("master_stop_timeout", Expected::Number, "there is no timeout"),
+    ("primary_race_backoff", Expected::Count, "there is no backoff"),
+    ("member_slots_ttl", Expected::Seconds, "30 minutes are used"),
+    ("slots", Expected::Mapping, "no permanent slot is created or dropped until it is corrected"),
+    ("ignore_slots", Expected::List, "no unknown slot is dropped until it is corrected"),
+    ("standby_cluster", Expected::Mapping, "this is not a standby cluster"),
+    ("quorate.sync_second_site", Expected::Boolean, "it is off"),
+    ("postgresql.use_slots", Expected::Boolean, "members use no slots, and other slots stay until it is corrected"),
+    ("postgresql.use_pg_rewind", Expected::Boolean, "any other text counts as true"),
+    ("postgresql.remove_data_directory_on_rewind_failure", Expected::Boolean, "any other text counts as true"),
+    ("postgresql.remove_data_directory_on_diverged_timelines", Expected::Boolean, "any other text counts as true"),
 ];
 
 fn invalid(text: String) -> Mistake {
@@ -94,40 +97,41 @@ fn unknown(text: String) -> Mistake {
 }
 
 fn quoted(value: &Value) -> String {
-    values::text(value).chars().take(QUOTED).collect()
+    values::text(value).chars().take(MAX_QUOTED_CHARS).collect()
 }
 
-fn at<'a>(document: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+fn value_at<'a>(document: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
     let mut keys = path.split('.');
     let first = document.get(keys.next()?)?;
     keys.try_fold(first, |value, key| value.get(key)).filter(|value| !value.is_null())
 }
 
-/// The invalid values and probable typos in `document`.
+/// Returns the invalid values and probable typos in `document`.
 pub(crate) fn mistakes(document: &Map<String, Value>) -> Vec<Mistake> {
     mistakes_given(document, &[])
 }
 
-/// The same, given the parameters outside the catalog that each member's PostgreSQL accepts.
+/// Like `mistakes`, but skips the parameters that every member accepts. `accepted` lists, for each member, the parameters outside the
+/// catalog that its PostgreSQL accepts.
 pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<String>]) -> Vec<Mistake> {
     const UNUSABLE: &str = "the agents keep their previous timings and PostgreSQL settings until it is corrected";
     let timings = GlobalConfig::from_document(document).map_or_else(|error| vec![format!("{error}: {UNUSABLE}")], |(_, warnings)| warnings);
     let merged = merge::effective(document, &Map::new())
         .map_or_else(|error| vec![format!("{}: {UNUSABLE}", error.problem)], |merged| merged.warnings);
-    let by_rule = RULES.iter().filter_map(|(key, wanted, effect)| {
-        let value = at(document, key)?;
-        let complaint = wanted.complaint(value)?;
-        let effect = if matches!(wanted, Wanted::Count | Wanted::Seconds) && values::text(value).starts_with('-') {
+    let by_rule = RULES.iter().filter_map(|(key, expected, effect)| {
+        let value = value_at(document, key)?;
+        let mismatch = expected.mismatch(value)?;
+        let effect = if matches!(expected, Expected::Count | Expected::Seconds) && values::text(value).starts_with('-') {
             "it counts as 0"
         } else {
             effect
         };
-        Some(format!("`{key}` is {}, and must be {complaint}: {effect}", quoted(value)))
+        Some(format!("`{key}` is {}, and must be {mismatch}: {effect}", quoted(value)))
     });
-    let of_quorate = operation::KEYS.iter().chain(&volumes::KEYS).chain(&["bootstrap_superuser"]).map(|key| format!("quorate.{key}"));
-    let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(of_quorate);
+    let quorate_keys = operation::KEYS.iter().chain(&volumes::KEYS).chain(&["bootstrap_superuser"]).map(|key| format!("quorate.{key}"));
+    let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(quorate_keys);
     let local_only = local_only
-        .filter(|key| at(document, key).is_some())
+        .filter(|key| value_at(document, key).is_some())
         .map(|key| format!("`{key}` is ignored here: it belongs in each node's own file"));
     let values = timings.into_iter().chain(merged).chain(by_rule).map(invalid);
     let keys = schema::misspelt_dynamic_keys(document).into_iter().chain(local_only).chain(misplaced_parameters(document)).map(unknown);
@@ -135,24 +139,24 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
     let all = values
         .chain(keys)
         .chain(parameters(document).filter(|(name, _)| !is_accepted(name)).filter_map(|(name, value)| parameter(name, value)));
-    all.take(MOST).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
+    all.take(MAX_MISTAKES).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
 }
 
 /// Refuses a change to an invalid backup schedule. The agents would replace the working schedule with a default.
 pub(crate) fn check_new_schedule(before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), String> {
     for key in SCHEDULES {
         let path = format!("quorate.{key}");
-        let Some(schedule) = at(after, &path) else { continue };
-        let alone = Map::from_iter([("quorate".to_owned(), json!({key: schedule}))]);
-        if at(before, &path) != Some(schedule) && !mistakes(&alone).is_empty() {
-            let wanted = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
-            return Err(format!("`{path}` cannot be `{}`: it must be {wanted}", quoted(schedule)));
+        let Some(schedule) = value_at(after, &path) else { continue };
+        let schedule_only = Map::from_iter([("quorate".to_owned(), json!({key: schedule}))]);
+        if value_at(before, &path) != Some(schedule) && !mistakes(&schedule_only).is_empty() {
+            let expected = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
+            return Err(format!("`{path}` cannot be `{}`: it must be {expected}", quoted(schedule)));
         }
     }
     Ok(())
 }
 
-/// The server parameters outside `postgresql.parameters`, where `edit-config -s` puts them.
+/// Returns a warning for each server parameter outside `postgresql.parameters`. `edit-config -s` causes that mistake.
 fn misplaced_parameters(document: &Map<String, Value>) -> impl Iterator<Item = String> {
     let below = |key: &str| document.get(key).and_then(Value::as_object);
     [("", Some(document)), ("postgresql.", below("postgresql")), ("parameters.", below("parameters"))].into_iter().flat_map(
@@ -165,14 +169,14 @@ fn misplaced_parameters(document: &Map<String, Value>) -> impl Iterator<Item = S
     )
 }
 
-/// The server parameters of all roles.
+/// Returns the server parameters of all roles.
 fn parameters(document: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
     let sections = document.get("postgresql").and_then(Value::as_object).into_iter().flatten();
     sections.filter(|(key, _)| *key == "parameters" || key.starts_with("parameters_")).filter_map(|(_, value)| value.as_object()).flatten()
 }
 
 fn parameter(name: &str, value: &Value) -> Option<Mistake> {
-    // Extensions define the names with a dot. Merging reports what is wrong with a cluster-wide value first.
+    // Names with a dot belong to extensions. Merging already reports invalid cluster-wide values.
     if name.contains('.')
         || cluster_wide::find(name).is_some_and(|parameter| parameter.accept(value).is_err() || name.eq_ignore_ascii_case("wal_level"))
     {
@@ -182,19 +186,22 @@ fn parameter(name: &str, value: &Value) -> Option<Mistake> {
         let effect = catalog::effect_of_invalid(name, &guc_text(value)?)?;
         return Some(invalid(format!("the parameter `{name}` = {} {effect}", quoted(value))));
     }
-    let guess = spelling::nearest(&name.to_ascii_lowercase(), catalog::names(), 2).map(|near| format!("; did you mean `{near}`?"));
+    let suggestion = spelling::nearest(&name.to_ascii_lowercase(), catalog::names(), 2).map(|near| format!("; did you mean `{near}`?"));
     let name = secrets::hide(name);
-    Some(unknown(format!("unknown parameter `{name}` is left out unless the installed PostgreSQL has it{}", guess.unwrap_or_default())))
+    Some(unknown(format!(
+        "unknown parameter `{name}` is left out unless the installed PostgreSQL has it{}",
+        suggestion.unwrap_or_default()
+    )))
 }
 
-/// Whether a change from `before` to `after` needs a review by the servers.
+/// Whether a change from `before` to `after` must also be checked on the members' PostgreSQL servers.
 pub(crate) fn concerns_servers(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
-    let of_quorate = overrides::QUORATE_KEYS.map(|key| format!("quorate.{key}"));
-    let mut keys = ["postgresql", "standby_cluster"].into_iter().chain(of_quorate.iter().map(String::as_str));
-    keys.any(|key| at(before, key) != at(after, key))
+    let quorate_keys = overrides::QUORATE_KEYS.map(|key| format!("quorate.{key}"));
+    let mut keys = ["postgresql", "standby_cluster"].into_iter().chain(quorate_keys.iter().map(String::as_str));
+    keys.any(|key| value_at(before, key) != value_at(after, key))
 }
 
-/// The parameters whose change from `before` to `after` needs a restart of PostgreSQL.
+/// Returns the parameters whose change from `before` to `after` needs a restart of PostgreSQL.
 pub(crate) fn restarts(before: &Map<String, Value>, after: &Map<String, Value>) -> BTreeSet<String> {
     let settings = |document| -> BTreeSet<(String, Option<String>)> {
         let restarting = parameters(document).filter(|(name, _)| catalog::needs_restart(name));
@@ -208,9 +215,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_mistake_names_its_key_and_its_effect() {
+    fn each_mistake_names_key_and_effect() {
         let parameter = |name: &str, value: Value| json!({"postgresql": {"parameters": {name: value}}});
-        for (document, is_invalid, words) in [
+        for (document, is_invalid, expected) in [
             (json!({"synchronous_mode": "qourum"}), true, "is qourum, and must be on, off or quorum: synchronous replication is off"),
             (json!({"ttl": "abc"}), true, "keep their previous timings"),
             (json!({"ttl": 30, "loop_wait": 25}), true, "loop_wait"),
@@ -231,13 +238,13 @@ mod tests {
             (json!({"postgresql": {"listen": "x"}}), false, "each node's own file"),
         ] {
             let found = mistakes(document.as_object().unwrap());
-            assert!(matches!(&found[..], [one] if one.is_invalid == is_invalid && one.text.contains(words)), "{document}: {found:?}");
+            assert!(matches!(&found[..], [one] if one.is_invalid == is_invalid && one.text.contains(expected)), "{document}: {found:?}");
         }
     }
 
-    /// The chart's test renders the same expressions.
+    /// The Helm chart's test renders the same expressions.
     #[test]
-    fn the_agent_and_the_chart_accept_the_same_schedules() {
+    fn agent_and_helm_chart_accept_same_schedules() {
         let lists: Value = serde_json::from_str(include_str!("../../../tests/pods/schedules.json")).unwrap();
         for (list, is_accepted) in [("accepted", true), ("refused", false)] {
             for (schedule, key) in lists[list].as_array().unwrap().iter().zip(SCHEDULES.iter().cycle()) {
@@ -248,14 +255,14 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_that_every_server_accepts_is_no_mistake() {
-        let (document, knows) = (json!({"postgresql": {"parameters": {"Brand_New": 1}}}), vec!["brand_new".to_owned()]);
-        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&knows, &knows]), []);
-        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&knows, &Vec::new()]).len(), 1);
+    fn parameter_accepted_by_every_server_is_not_reported() {
+        let (document, accepted) = (json!({"postgresql": {"parameters": {"Brand_New": 1}}}), vec!["brand_new".to_owned()]);
+        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&accepted, &accepted]), []);
+        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&accepted, &Vec::new()]).len(), 1);
     }
 
     #[test]
-    fn a_sound_document_has_no_mistakes_and_a_change_lists_its_restarts() {
+    fn valid_document_passes_and_restart_parameters_are_listed() {
         let document = |parameters: Value| {
             let postgresql = json!({"use_slots": true, "parameters": parameters, "wal_g": {"command": "x"}});
             json!({"ttl": 30, "synchronous_mode": "Quorum", "member_slots_ttl": "5min", "owner": "team", "postgresql": postgresql})

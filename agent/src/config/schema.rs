@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use Below::{Anything, Credentials, Keys, KeysAndMethods, Postgresql};
+use Schema::{Anything, Credentials, Keys, KeysAndMethods, Postgresql};
 
 use super::env::AUTHENTICATION_KEYS;
 use super::secrets;
@@ -12,29 +12,29 @@ use super::sections::postgresql;
 use super::spelling::nearest;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
-/// What a key may contain.
+/// The allowed content of a key.
 #[derive(Clone, Copy)]
-enum Below {
-    /// A value, or something whose keys are free (parameters, tags, headers).
+enum Schema {
+    /// A scalar, a list, or a mapping with arbitrary keys (parameters, tags, headers).
     Anything,
     /// A mapping with these keys.
-    Keys(&'static [(&'static str, Below)]),
+    Keys(&'static [(&'static str, Schema)]),
     /// A mapping with these keys, and sections of commands under names that the operator chooses.
-    KeysAndMethods(&'static [(&'static str, Below)]),
+    KeysAndMethods(&'static [(&'static str, Schema)]),
     /// The twelve settings of a database user.
     Credentials,
-    /// The section `postgresql`.
+    /// The `postgresql` section.
     Postgresql,
 }
 
-/// A list of keys with free-form values.
+/// Builds a list of keys: first those with free-form values, then those with a nested schema.
 macro_rules! keys {
-    ($($key:literal)+ $(, $name:literal: $below:expr)* $(,)?) => {
-        &[$(($key, Anything),)+ $(($name, $below),)*]
+    ($($key:literal)+ $(, $name:literal: $schema:expr)* $(,)?) => {
+        &[$(($key, Anything),)+ $(($name, $schema),)*]
     };
 }
 
-const ROOT: &[(&str, Below)] = keys![
+const ROOT: &[(&str, Schema)] = keys![
     "scope" "namespace" "name" "site" "thread_pool_size" "thread_stack_size" "tags"
     "ttl" "loop_wait" "retry_timeout" "standby_cluster",
     "log": Keys(LOG),
@@ -53,31 +53,31 @@ const ROOT: &[(&str, Below)] = keys![
     "raft": Keys(RAFT),
     "zookeeper": Keys(ZOOKEEPER),
 ];
-const RAFT: &[(&str, Below)] = keys![
+const RAFT: &[(&str, Schema)] = keys![
     "self_addr" "bind_addr" "partner_addrs" "data_dir" "password" "heartbeat_ms" "election_ms" "snapshot_entries"
     "append_entries_period" "min_timeout" "max_timeout" "connection_timeout" "connection_retry_time" "leader_fallback_timeout",
     "tls": Keys(keys!["cert" "key" "ca"]),
 ];
-const LOG: &[(&str, Below)] = keys![
+const LOG: &[(&str, Schema)] = keys![
     "type" "level" "traceback_level" "format" "dateformat" "static_fields" "max_queue_size" "dir" "mode" "file_size"
     "file_num" "loggers" "deduplicate_heartbeat_logs"
 ];
-const BASIC_AUTH: Below = Keys(keys!["username" "password"]);
-const REST_API: &[(&str, Below)] = keys![
+const BASIC_AUTH: Schema = Keys(keys!["username" "password"]);
+const REST_API: &[(&str, Schema)] = keys![
     "listen" "connect_address" "certfile" "keyfile" "keyfile_password" "cafile" "ciphers" "verify_client" "allowlist"
     "allowlist_include_members" "http_extra_headers" "https_extra_headers" "request_queue_size" "thread_pool_size"
     "handshake_timeout" "request_timeout" "server_tokens" "auth",
     "authentication": BASIC_AUTH,
 ];
-const CTL: &[(&str, Below)] = keys![
+const CTL: &[(&str, Schema)] = keys![
     "insecure" "cacert" "certfile" "keyfile" "keyfile_password" "auth",
     "authentication": BASIC_AUTH,
 ];
-const BOOTSTRAP: &[(&str, Below)] = keys![
+const BOOTSTRAP: &[(&str, Schema)] = keys![
     "method" "initdb" "pg_hba" "pg_ident" "post_bootstrap" "post_init" "users",
     "dcs": Keys(DYNAMIC),
 ];
-const DYNAMIC: &[(&str, Below)] = keys![
+const DYNAMIC: &[(&str, Schema)] = keys![
     "ttl" "loop_wait" "retry_timeout" "maximum_lag_on_failover" "maximum_lag_on_syncnode" "max_timelines_history"
     "check_timeline" "primary_start_timeout" "primary_stop_timeout" "master_start_timeout" "master_stop_timeout"
     "synchronous_mode" "synchronous_mode_strict" "synchronous_node_count" "failsafe_mode" "pause" "member_slots_ttl"
@@ -86,11 +86,11 @@ const DYNAMIC: &[(&str, Below)] = keys![
     "standby_cluster": Keys(STANDBY_CLUSTER),
     "quorate": Keys(QUORATE),
 ];
-const STANDBY_CLUSTER: &[(&str, Below)] = keys![
+const STANDBY_CLUSTER: &[(&str, Schema)] = keys![
     "host" "port" "primary_slot_name" "create_replica_methods" "restore_command" "archive_cleanup_command"
     "recovery_min_apply_delay"
 ];
-const QUORATE: &[(&str, Below)] = keys![
+const QUORATE: &[(&str, Schema)] = keys![
     "low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk" "sync_second_site"
     "drain_timeout" "hold_timeout" "archive_keep_size" "last_backup_lsn" "reinit_on_missing_wal" "secret_files" "relative_paths"
     "bin_dirs" "upgrade_hook" "restore_method" "raft_names" "backup_command" "backup_schedule" "backup_timeout" "strict"
@@ -102,44 +102,44 @@ const QUORATE: &[(&str, Below)] = keys![
         "source": Keys(REPOSITORY)]),
     "router": Keys(keys!["include" "console" "databases" "replica_databases" "max_replica_lag"]),
 ];
-const REPOSITORY: &[(&str, Below)] = keys![
+const REPOSITORY: &[(&str, Schema)] = keys![
     "repository" "region" "endpoint" "ca_file" "access_key_id" "secret_access_key" "session_token" "encryption_key" "stanza"
     "config_file" "include" "include_path" "options" "recreate"
 ];
-const ETCD: &[(&str, Below)] = keys![
+const ETCD: &[(&str, Schema)] = keys![
     "host" "hosts" "port" "url" "proxy" "use_proxies" "srv" "discovery_srv" "srv_domain" "srv_suffix" "protocol"
     "username" "password" "cacert" "cert" "key" "version_prefix"
 ];
-const CONSUL: &[(&str, Below)] = keys![
+const CONSUL: &[(&str, Schema)] = keys![
     "host" "url" "port" "scheme" "token" "verify" "cacert" "cert" "key" "dc" "consistency" "checks" "register_service"
     "service_tags" "service_check_interval" "service_check_tls_server_name"
 ];
-const EXHIBITOR: &[(&str, Below)] = keys![
+const EXHIBITOR: &[(&str, Schema)] = keys![
     "hosts" "port" "poll_interval" "use_ssl" "cacert" "cert" "key" "key_password" "verify" "set_acls" "auth_data"
 ];
-const KUBERNETES: &[(&str, Below)] = keys![
+const KUBERNETES: &[(&str, Schema)] = keys![
     "namespace" "labels" "scope_label" "role_label" "leader_label_value" "follower_label_value"
     "standby_leader_label_value" "tmp_role_label" "bootstrap_labels" "use_endpoints" "pod_ip" "ports" "cacert"
     "bypass_api_service" "retriable_http_codes" "context"
 ];
-const ZOOKEEPER: &[(&str, Below)] = keys![
+const ZOOKEEPER: &[(&str, Schema)] = keys![
     "hosts" "use_ssl" "cacert" "cert" "key" "key_password" "verify" "set_acls" "auth_data",
     "exhibitor": Keys(keys!["hosts" "port" "poll_interval"]),
 ];
-const BINARIES: &[(&str, Below)] = keys![
+const BINARIES: &[(&str, Schema)] = keys![
     "pg_ctl" "initdb" "pg_controldata" "pg_basebackup" "postgres" "pg_isready" "pg_rewind" "pg_waldump"
 ];
-const CALLBACKS: &[(&str, Below)] = keys!["on_start" "on_stop" "on_restart" "on_reload" "on_role_change"];
-const USERS: &[(&str, Below)] = &[("superuser", Credentials), ("replication", Credentials), ("rewind", Credentials)];
+const CALLBACKS: &[(&str, Schema)] = keys!["on_start" "on_stop" "on_restart" "on_reload" "on_role_change"];
+const USERS: &[(&str, Schema)] = &[("superuser", Credentials), ("replication", Credentials), ("rewind", Credentials)];
 
-/// A warning for every key that nothing reads.
+/// Returns a warning for every unknown key.
 pub(super) fn unknown_keys(tree: &Mapping) -> Vec<String> {
     let mut warnings = Vec::new();
     check("", tree, Keys(ROOT), &mut warnings);
     warnings
 }
 
-/// A warning for every key of a dynamic configuration that resembles a known one. Other unknown keys may be the operator's own.
+/// Returns a warning for every unknown dynamic key that resembles a known one. Other unknown keys may be the operator's own.
 pub(super) fn misspelt_dynamic_keys(document: &Map<String, Value>) -> Vec<String> {
     let place = Place::of(&Arc::new(Source::Variable(String::new())));
     let mut warnings = Vec::new();
@@ -149,17 +149,17 @@ pub(super) fn misspelt_dynamic_keys(document: &Map<String, Value>) -> Vec<String
     warnings.iter().filter(|warning| warning.ends_with("`?")).map(|warning| warning.trim_start_matches(": ").to_owned()).collect()
 }
 
-/// Whether `path` leads to a value in a section. A store that a program adds may have any keys.
+/// Whether `path` names a value inside a section. An unknown section may belong to a custom store, so it may have any keys.
 pub(super) fn is_setting(path: &[&str]) -> bool {
-    let step = |below, (depth, key): (usize, &&str)| {
-        let Some((known, _)) = keys_of(below) else { return Some(Anything) };
-        known.into_iter().find(|(name, _)| name == key).map(|(_, below)| below).or((depth == 0).then_some(Anything))
+    let step = |schema, (depth, key): (usize, &&str)| {
+        let Some((known, _)) = keys_of(schema) else { return Some(Anything) };
+        known.into_iter().find(|(name, _)| name == key).map(|(_, schema)| schema).or((depth == 0).then_some(Anything))
     };
     (2..=8).contains(&path.len()) && !path.contains(&"") && matches!(path.iter().enumerate().try_fold(Keys(ROOT), step), Some(Anything))
 }
 
-/// The keys of a section, and whether it may also hold sections of commands. `None` if its keys are free.
-fn keys_of(section: Below) -> Option<(Vec<(&'static str, Below)>, bool)> {
+/// Returns the keys of a section, and whether it may also hold sections of commands. Returns `None` if any key is allowed.
+fn keys_of(section: Schema) -> Option<(Vec<(&'static str, Schema)>, bool)> {
     Some(match section {
         Anything => return None,
         Keys(keys) => (keys.to_vec(), false),
@@ -169,43 +169,43 @@ fn keys_of(section: Below) -> Option<(Vec<(&'static str, Below)>, bool)> {
     })
 }
 
-fn check(path: &str, mapping: &Mapping, allowed: Below, warnings: &mut Vec<String>) {
+fn check(path: &str, mapping: &Mapping, allowed: Schema, warnings: &mut Vec<String>) {
     let Some((known, methods)) = keys_of(allowed) else { return };
     for entry in mapping.entries() {
         let path = join(path, &entry.key);
         match known.iter().find(|(name, _)| *name == entry.key) {
-            Some((_, below)) => {
+            Some((_, schema)) => {
                 if let Content::Mapping(inner) = &entry.node.content {
-                    check(&path, inner, *below, warnings);
+                    check(&path, inner, *schema, warnings);
                 }
             }
             None => {
-                let near = nearest(&entry.key, known.iter().map(|(name, _)| *name), (entry.key.chars().count() / 3).max(1));
+                let suggestion = nearest(&entry.key, known.iter().map(|(name, _)| *name), (entry.key.chars().count() / 3).max(1));
                 // A section with an unknown name holds the options of a command, unless the name looks like a typo.
                 let is_section = matches!(entry.node.content, Content::Mapping(_) | Content::List(_));
-                if !(methods && is_section && near.is_none()) {
-                    warnings.push(warning(entry, &path, near));
+                if !(methods && is_section && suggestion.is_none()) {
+                    warnings.push(warning(entry, &path, suggestion));
                 }
             }
         }
     }
 }
 
-fn postgresql_keys() -> Vec<(&'static str, Below)> {
-    let below = |key: &str| match key {
+fn postgresql_keys() -> Vec<(&'static str, Schema)> {
+    let schema = |key: &str| match key {
         "authentication" => Keys(USERS),
         "bin_name" => Keys(BINARIES),
         "callbacks" => Keys(CALLBACKS),
         _ => Anything,
     };
-    postgresql::KEYS.into_iter().chain(["basebackup", "rewind"]).chain(postgresql::KEYS_BY_ROLE).map(|key| (key, below(key))).collect()
+    postgresql::KEYS.into_iter().chain(["basebackup", "rewind"]).chain(postgresql::KEYS_BY_ROLE).map(|key| (key, schema(key))).collect()
 }
 
-fn warning(entry: &Entry, path: &str, near: Option<&str>) -> String {
-    // `{password:x}`, without the blank, is a key.
+fn warning(entry: &Entry, path: &str, suggestion: Option<&str>) -> String {
+    // Without a space after the colon, `{password:x}` is a key that contains the secret.
     let (place, path) = (&entry.place, secrets::hide(path));
-    match near {
-        Some(near) => format!("{place}: unknown key `{path}` is ignored; did you mean `{near}`?"),
+    match suggestion {
+        Some(suggestion) => format!("{place}: unknown key `{path}` is ignored; did you mean `{suggestion}`?"),
         None => format!("{place}: unknown key `{path}` is ignored"),
     }
 }
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_key_is_named_with_its_place_and_the_nearest_name() {
+    fn misspelt_key_warning_has_location_and_suggestion() {
         assert_eq!(
             warnings("restapi:\n  lisen: a\npostgresql:\n  callbacks:\n    on_strat: x\nscop: y\nbootstrap:\n  dcs: {tll: 3}\n"),
             [
@@ -240,18 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn a_strange_key_is_named_without_a_guess() {
+    fn unrelated_key_warning_has_no_suggestion() {
         assert_eq!(warnings("gadget: 1\n"), ["q.yml:1:1: unknown key `gadget` is ignored"]);
     }
 
     #[test]
-    fn what_the_operator_names_is_never_unknown() {
+    fn operator_defined_keys_cause_no_warning() {
         let text = "tags: {mine: 1}\nbootstrap:\n  method: clone\n  clone: {command: c}\npostgresql:\n  wal_g: {command: x}\n  \
                     basebackup: [verbose]\n  parameters: {my.ext: 1}\n  pg_hba: []\nlog: {loggers: {patroni.x: DEBUG}}\n";
         assert_eq!(warnings(text), Vec::<String>::new());
     }
 
-    /// The page that lists the keys of a section, and how a key is written there.
+    /// Returns the page that documents the key at `path`, and the key's spelling on that page.
     fn documented_as(path: &str) -> (&'static str, String) {
         let configuration = include_str!("../../../docs/reference/configuration.md");
         let stores = include_str!("../../../docs/reference/stores.md");
@@ -270,15 +270,15 @@ mod tests {
         (page, format!("`{}", key.rsplit('.').next().unwrap_or(key)))
     }
 
-    fn paths(prefix: &str, below: Below, found: &mut Vec<String>) {
-        let keys: Vec<(&str, Below)> = match below {
+    fn paths(prefix: &str, schema: Schema, found: &mut Vec<String>) {
+        let keys: Vec<(&str, Schema)> = match schema {
             Keys(keys) | KeysAndMethods(keys) => keys.to_vec(),
             Postgresql if prefix == "postgresql" => postgresql_keys(),
             Credentials => AUTHENTICATION_KEYS.map(|key| (key, Anything)).to_vec(),
             Anything | Postgresql => return found.push(prefix.to_owned()),
         };
-        for (key, below) in keys {
-            paths(&join(prefix, key), below, found);
+        for (key, schema) in keys {
+            paths(&join(prefix, key), schema, found);
         }
     }
 
@@ -286,8 +286,8 @@ mod tests {
     fn every_key_is_documented() {
         let mut all = Vec::new();
         paths("", Keys(ROOT), &mut all);
-        // The agent puts these there itself; Citus is refused; what belongs to a standby cluster has a page of its own.
-        let elsewhere = [
+        // Skipped: keys that the agent sets itself, Citus (unsupported), and keys that are documented elsewhere.
+        let skipped = [
             "postgresql.scope",
             "postgresql.retry_timeout",
             "postgresql.citus",
@@ -296,28 +296,28 @@ mod tests {
             "bootstrap.dcs.quorate.",
             "quorate.recovery.source.",
         ];
-        all.retain(|path| !elsewhere.iter().any(|start| path.starts_with(start)));
+        all.retain(|path| !skipped.iter().any(|start| path.starts_with(start)));
         let missing: Vec<&String> = all
             .iter()
             .filter(|path| {
                 let (page, name) = documented_as(path);
-                // The whole name, not the beginning of a longer one.
+                // Match the whole name, not a prefix of a longer one.
                 !page.match_indices(&name).any(|(at, _)| !page[at + name.len()..].starts_with(|c: char| c.is_alphanumeric() || c == '_'))
             })
             .collect();
         assert!(all.len() > 150 && missing.is_empty(), "{missing:?} of {}", all.len());
     }
 
-    /// The page that says of every key and variable which tests compare it with Patroni.
+    /// The ledger lists, for every key and variable, the tests that compare it with Patroni.
     #[test]
-    fn every_key_and_variable_stands_in_the_ledger() {
+    fn parity_ledger_lists_every_key_and_variable() {
         let ledger = include_str!("../../../tests/ledger/parity-configuration.md");
         let mut all = Vec::new();
         paths("", Keys(ROOT), &mut all);
-        // The same keys as at the top, and what the agent puts there itself.
-        let not_keys =
+        // Skipped: keys that are listed under another path, and keys that the agent sets itself.
+        let skipped =
             ["bootstrap.dcs.quorate.", "quorate.recovery.source.", "postgresql.scope", "postgresql.retry_timeout", "postgresql.citus"];
-        all.retain(|path| !not_keys.iter().any(|start| path.starts_with(start)));
+        all.retain(|path| !skipped.iter().any(|start| path.starts_with(start)));
         all.extend(
             include_str!("../../tests/fixtures/config/variables.env").lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned())),
         );
@@ -326,12 +326,12 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_has_become_part_of_its_key_is_not_shown() {
+    fn password_inside_unknown_key_is_redacted() {
         assert_eq!(warnings("etcd3: {password:geheim}"), ["q.yml:1:9: unknown key `etcd3.password:***` is ignored"]);
     }
 
     #[test]
-    fn a_misspelt_section_is_not_taken_for_a_method() {
+    fn misspelt_section_is_not_treated_as_method() {
         assert_eq!(
             warnings("postgresql:\n  paramters: {work_mem: 1}\n"),
             ["q.yml:2:3: unknown key `postgresql.paramters` is ignored; did you mean `parameters`?"]
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn each_store_accepts_exactly_the_keys_of_its_section() {
+    fn store_options_match_schema_keys() {
         let registry = crate::builtin_stores();
         for section in registry.sections() {
             let Some((_, Keys(keys))) = ROOT.iter().find(|(name, _)| *name == section) else { panic!("`{section}` has no keys") };

@@ -25,12 +25,12 @@ impl<'a> Section<'a> {
         self.map
     }
 
-    /// The value of `key`; null counts as absent.
+    /// Returns the value of `key`. Null counts as absent.
     pub(super) fn get(&self, key: &str) -> Option<&'a Value> {
         self.map.get(key).filter(|value| !value.is_null())
     }
 
-    /// The mapping under `key`. Unset values (null, empty texts and lists) count as absent.
+    /// Returns the mapping under `key`. Unset values (null, empty strings and empty lists) count as absent.
     pub(super) fn section(&self, key: &str) -> Result<Option<Self>, KeyError> {
         match self.map.get(key) {
             Some(Value::Object(map)) => Ok(Some(Self { path: join(&self.path, key), map, places: self.places })),
@@ -39,7 +39,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// The text under `key`; a number or a boolean counts with its text form, the empty text as absent.
+    /// Returns the string under `key`. A number or a boolean is converted to text, and an empty string counts as absent.
     pub(super) fn text(&self, key: &str) -> Result<Option<String>, KeyError> {
         match self.get(key) {
             None => Ok(None),
@@ -66,12 +66,12 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Whether `key` is switched on; absent is off.
+    /// Whether the boolean setting `key` is true. An absent key is false.
     pub(super) fn switch(&self, key: &str) -> bool {
         self.map.get(key).is_some_and(values::switch)
     }
 
-    /// The texts under `key`, a list. A single text is a list of one; items without a value (`-` alone) are left out.
+    /// Returns the list of strings under `key`. A single string becomes a one-item list, and null items (a bare `-`) are skipped.
     pub(super) fn texts(&self, key: &str) -> Result<Option<Vec<String>>, KeyError> {
         match self.get(key) {
             None => Ok(None),
@@ -91,7 +91,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// The command under `key`, split into words.
+    /// Returns the command under `key`, split into arguments.
     pub(super) fn command(&self, key: &str) -> Result<Option<CommandLine>, KeyError> {
         let Some(text) = self.text(key)? else { return Ok(None) };
         match CommandLine::split(&text) {
@@ -124,7 +124,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    pub(super) fn wrong_type(&self, key: &str, wanted: &str) -> KeyError {
+    pub(super) fn wrong_type(&self, key: &str, expected: &str) -> KeyError {
         let path = join(&self.path, key);
         let found = match self.map.get(key) {
             Some(Value::Null) => "null",
@@ -135,10 +135,10 @@ impl<'a> Section<'a> {
             Some(Value::String(_)) => "a different string",
             None => "something else",
         };
-        self.error(key, format!("`{path}` must be {wanted}, but it is {found}"), None)
+        self.error(key, format!("`{path}` must be {expected}, but it is {found}"), None)
     }
 
-    /// An error about the value of `key`.
+    /// Returns an error about the value of `key`.
     pub(super) fn error(&self, key: &str, problem: String, hint: Option<String>) -> KeyError {
         let path = join(&self.path, key);
         let dynamic = path.starts_with("postgresql.") && !path.starts_with("postgresql.authentication");
@@ -152,7 +152,7 @@ impl<'a> Section<'a> {
     }
 }
 
-/// The environment variable that sets `path`, for the most common keys.
+/// Returns the environment variable that sets `path`, for the most common keys.
 fn variable_of(path: &str) -> Option<&'static str> {
     Some(match path {
         "scope" => "PATRONI_SCOPE",

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::tree::{Places, join};
 
-/// One warning for each such setting, beginning with its place.
+/// Returns one warning for each ineffective security setting or placeholder secret. Each begins with the setting's location.
 pub(super) fn ineffective_settings(tree: &Map<String, Value>, places: &Places) -> Vec<String> {
     let mut audit = Audit { tree, places, warnings: Vec::new() };
     audit.rest_server();
@@ -16,7 +16,7 @@ pub(super) fn ineffective_settings(tree: &Map<String, Value>, places: &Places) -
     [audit.warnings, placeholders(tree, places)].concat()
 }
 
-/// One line for each password or token that still has the value of a sample configuration.
+/// Returns one message for each password or token that still has a placeholder value from a sample configuration.
 pub(super) fn placeholders(tree: &Map<String, Value>, places: &Places) -> Vec<String> {
     let line = |path: String| {
         let place = places.nearest(&path).map(|place| format!("{place}: ")).unwrap_or_default();
@@ -108,8 +108,9 @@ impl Audit<'_> {
         }
         let has_credentials =
             ["ctl.authentication", "ctl.auth", "restapi.authentication", "restapi.auth"].iter().any(|path| self.has(path));
-        let is_decided = self.has("ctl.cacert") || self.has("restapi.cafile") || self.value("ctl.insecure").is_some_and(values::switch);
-        if has_credentials && !is_decided {
+        let is_verification_configured =
+            self.has("ctl.cacert") || self.has("restapi.cafile") || self.value("ctl.insecure").is_some_and(values::switch);
+        if has_credentials && !is_verification_configured {
             let problem =
                 "is set without a CA: this agent sends the REST API password to members that it does not verify; set `ctl.cacert`";
             self.warn("restapi.certfile", problem);
@@ -117,7 +118,7 @@ impl Audit<'_> {
     }
 
     fn stores(&mut self) {
-        for (store, switch) in [
+        for (store, tls_setting) in [
             ("etcd", "protocol: https"),
             ("etcd3", "protocol: https"),
             ("consul", "scheme: https"),
@@ -128,10 +129,10 @@ impl Audit<'_> {
             let uses_tls = ["protocol", "scheme"].iter().any(|key| self.text(&path(key)) == "https")
                 || ["url", "proxy", "host", "hosts"].iter().any(|key| self.text(&path(key)).contains("https://"))
                 || self.value(&path("use_ssl")).is_some_and(values::switch)
-                // SRV records choose the protocol, and the store client warns if it is HTTP.
+                // With SRV records, DNS selects the protocol, and the store client warns if it is HTTP.
                 || ["srv", "discovery_srv", "srv_domain"].iter().any(|key| self.has(&path(key)));
             if let Some(file) = ["cacert", "cert"].map(path).into_iter().find(|path| !uses_tls && self.has(path)) {
-                self.warn(&file, &format!("has no effect: the connection to the store is not encrypted; set `{switch}`"));
+                self.warn(&file, &format!("has no effect: the connection to the store is not encrypted; set `{tls_setting}`"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Where the local configuration comes from: a file, a directory of files, one variable, or many.
+//! Loads the local configuration from a file, a directory of files, `PATRONI_CONFIGURATION` or individual variables.
 
 use std::fs;
 use std::io;
@@ -11,18 +11,18 @@ use super::error::{ConfigError, KeyError};
 use super::tree::{Content, Mapping, Source};
 use super::{files, schema, yaml};
 
-/// What the local configuration was made of.
+/// The source of the local configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// A file or a directory, with the environment laid over it.
+    /// A file or a directory, with overrides from the environment.
     Path(PathBuf),
-    /// `PATRONI_CONFIGURATION`, which is complete by itself.
+    /// `PATRONI_CONFIGURATION`, which holds the whole configuration.
     Configuration,
-    /// The other variables alone.
+    /// The individual `PATRONI_*` variables alone.
     Environment,
 }
 
-/// A loaded configuration, before anything is made of it.
+/// A loaded configuration, before conversion to typed settings.
 #[derive(Clone, Debug)]
 pub(super) struct Loaded {
     pub(super) origin: Origin,
@@ -50,7 +50,7 @@ pub(super) fn load(path: Option<&Path>, environment: &Environment) -> Result<Loa
     findings.finish(Origin::Environment, environment.tree().clone())
 }
 
-/// The warnings about unknown and repeated keys in the `text` of one `file`, which need not be a whole configuration.
+/// Returns warnings about unknown and repeated keys in the `text` of one `file`, which need not be a whole configuration.
 pub(crate) fn unknown_keys_in(text: &str, file: &Path) -> Vec<String> {
     let mut findings = Findings { warnings: Vec::new(), blanks: Blanks::default() };
     let mut tree = Mapping::default();
@@ -60,7 +60,7 @@ pub(crate) fn unknown_keys_in(text: &str, file: &Path) -> Vec<String> {
     findings.warnings
 }
 
-/// What was noticed in the sources so far.
+/// The warnings and empty security settings collected from the sources so far.
 struct Findings {
     warnings: Vec<String>,
     blanks: Blanks,
@@ -80,7 +80,7 @@ impl Findings {
         Ok(())
     }
 
-    /// A failed load has no warnings, so its error names the repeated keys, which may be the cause.
+    /// Appends the repeated-key warnings to `error`. A repeated key may be the cause, and a failed load returns no warnings.
     fn with_repeated_keys(&self, mut error: KeyError) -> KeyError {
         for warning in self.warnings.iter().filter(|warning| yaml::is_about_repeated_key(warning)) {
             error.problem = format!("{}\n{warning}", error.problem);
@@ -102,8 +102,8 @@ fn load_path(path: &Path, findings: &mut Findings) -> Result<Mapping, ConfigErro
         let mut files = Vec::new();
         for entry in fs::read_dir(path).map_err(unreadable(path))? {
             let file = entry.map_err(unreadable(path))?.path();
-            let wanted = file.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
-            if wanted && file.is_file() {
+            let is_yaml = file.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
+            if is_yaml && file.is_file() {
                 files.push(file);
             }
         }
@@ -143,7 +143,7 @@ fn read(file: &Path) -> io::Result<String> {
     String::from_utf8(fs::read(file)?).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8"))
 }
 
-/// Patches the document in `text` over `tree`. `false` if it is empty; anything else but a mapping is an error.
+/// Merges the document in `text` into `tree`. Returns `false` if it is empty, and an error if it is any other non-mapping.
 fn add(tree: &mut Mapping, text: &str, source: &Arc<Source>, findings: &mut Findings) -> Result<bool, ConfigError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let document = yaml::parse(text, source)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ha_engine::settings::values;
 use serde_json::{Map, Value};
 
-/// Where configuration text comes from.
+/// The source of configuration text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     /// A file.
@@ -34,22 +34,22 @@ pub struct Place {
 }
 
 impl Place {
-    /// The whole of `source`.
+    /// Returns a location that refers to `source` as a whole.
     pub fn of(source: &Arc<Source>) -> Self {
         Self { source: Arc::clone(source), position: None }
     }
 
-    /// `line` and `column` of `source`, both counted from 1. Line 0 means unknown.
+    /// Returns the location at `line` and `column` of `source`, both counted from 1. Line 0 means that the position is unknown.
     pub fn at(source: &Arc<Source>, line: u64, column: u64) -> Self {
         Self { source: Arc::clone(source), position: (line > 0).then_some((line, column)) }
     }
 
-    /// Where the text comes from.
+    /// Returns the file or variable that contains this location.
     pub fn source(&self) -> &Source {
         &self.source
     }
 
-    /// Line and column, both counted from 1.
+    /// Returns the line and column, both counted from 1.
     pub fn position(&self) -> Option<(u64, u64)> {
         self.position
     }
@@ -64,19 +64,19 @@ impl fmt::Display for Place {
     }
 }
 
-/// One part of the tree.
+/// A value in the tree, with its location.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// What it is.
+    /// The value.
     pub content: Content,
-    /// Where the value begins.
+    /// The location at which the value begins.
     pub place: Place,
 }
 
-/// What a node is.
+/// The value of a node.
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// Null, a boolean, a number or a text.
+    /// Null, a boolean, a number or a string.
     Scalar(Value),
     /// A list.
     List(Vec<Node>),
@@ -120,7 +120,7 @@ impl Node {
         Self { content, place: place.clone() }
     }
 
-    /// The value without places.
+    /// Returns the value without source locations.
     pub fn to_value(&self) -> Value {
         match &self.content {
             Content::Scalar(value) => value.clone(),
@@ -135,22 +135,22 @@ impl Node {
 }
 
 impl Mapping {
-    /// Its entries, in order.
+    /// Returns the entries, in order.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    /// Whether there are none.
+    /// Whether the mapping has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The entry under `key`.
+    /// Returns the entry under `key`.
     pub fn get(&self, key: &str) -> Option<&Entry> {
         self.entries.get(*self.index.get(key)?)
     }
 
-    /// The entry at a dotted path.
+    /// Returns the entry at a dotted path.
     pub(super) fn find(&self, path: &str) -> Option<&Entry> {
         let Some((section, rest)) = path.split_once('.') else { return self.get(path) };
         match &self.get(section)?.node.content {
@@ -159,7 +159,7 @@ impl Mapping {
         }
     }
 
-    /// Adds `entry`, or puts it where an entry of the same key was, and returns that one.
+    /// Adds `entry`. If the key already exists, replaces its entry at the same position and returns the previous one.
     pub fn insert(&mut self, entry: Entry) -> Option<Entry> {
         match self.index.get(&entry.key) {
             Some(position) => Some(std::mem::replace(&mut self.entries[*position], entry)),
@@ -171,7 +171,7 @@ impl Mapping {
         }
     }
 
-    /// Adds `value` under the nested keys of `path`, making mappings on the way.
+    /// Adds `value` under the nested keys of `path`, creating intermediate mappings as needed.
     pub fn insert_at(&mut self, path: &[&str], value: Value, place: &Place) {
         let [key, rest @ ..] = path else { return };
         if rest.is_empty() {
@@ -189,22 +189,24 @@ impl Mapping {
         }
     }
 
-    /// Applies `over` to this mapping: null removes a key, mappings merge, and anything else replaces. A value with the same text form is
-    /// left unchanged.
-    pub fn patch(&mut self, over: Self) {
-        for entry in over.entries {
+    /// Applies `overrides` to this mapping: null removes a key, mappings merge, and anything else replaces. A value with the same text form
+    /// is left unchanged.
+    pub fn patch(&mut self, overrides: Self) {
+        for entry in overrides.entries {
             match (self.index.get(&entry.key).copied(), entry) {
                 (_, entry) if entry.node.is_null() => drop(self.index.remove(&entry.key)),
                 (None, entry) => drop(self.insert(entry)),
                 (Some(position), entry) => {
-                    let known = &mut self.entries[position];
-                    match (&mut known.node.content, entry) {
-                        (Content::Mapping(known), Entry { node: Node { content: Content::Mapping(over), .. }, .. }) => known.patch(over),
+                    let existing = &mut self.entries[position];
+                    match (&mut existing.node.content, entry) {
+                        (Content::Mapping(existing), Entry { node: Node { content: Content::Mapping(overrides), .. }, .. }) => {
+                            existing.patch(overrides)
+                        }
                         (_, entry) => {
                             let replaces = matches!(entry.node.content, Content::Mapping(_))
-                                || values::text(&known.node.to_value()) != values::text(&entry.node.to_value());
+                                || values::text(&existing.node.to_value()) != values::text(&entry.node.to_value());
                             if replaces {
-                                *known = entry;
+                                *existing = entry;
                             }
                         }
                     }
@@ -217,12 +219,12 @@ impl Mapping {
         }
     }
 
-    /// The values without places.
+    /// Returns the mapping without source locations.
     pub fn to_map(&self) -> Map<String, Value> {
         self.entries.iter().map(|entry| (entry.key.clone(), entry.node.to_value())).collect()
     }
 
-    /// The location of every key and list item, by dotted path.
+    /// Returns the location of every key and list item, by dotted path.
     pub fn places(&self) -> Places {
         let mut places = Places::default();
         places.collect("", self);
@@ -261,7 +263,7 @@ impl Places {
         self.0.contains_key(path)
     }
 
-    /// The location of `path`, or of its nearest ancestor that has one.
+    /// Returns the location of `path`, or of its nearest ancestor that has one.
     pub fn nearest(&self, path: &str) -> Option<&Place> {
         let mut path = path;
         loop {
@@ -272,19 +274,19 @@ impl Places {
         }
     }
 
-    /// The location of `path` itself.
+    /// Returns the location of `path` itself.
     pub fn exact(&self, path: &str) -> Option<&Place> {
         self.0.get(path)
     }
 
-    /// Any source, preferably a file, for messages about missing keys.
+    /// Returns one of the sources, preferably a file, for messages about missing keys.
     pub fn first_source(&self) -> Option<Place> {
         let file = self.0.values().find(|place| matches!(place.source(), Source::File(_)));
         file.or_else(|| self.0.values().next()).map(|place| Place::of(&place.source))
     }
 }
 
-/// `prefix.key`, or `key` at the root.
+/// Returns `prefix.key`, or just `key` if `prefix` is empty.
 pub(super) fn join(prefix: &str, key: &str) -> String {
     if prefix.is_empty() { key.to_owned() } else { format!("{prefix}.{key}") }
 }
@@ -314,14 +316,14 @@ mod tests {
         }
     }
 
-    fn patched(base: Value, over: Value) -> Value {
+    fn patched(base: Value, overrides: Value) -> Value {
         let mut base = mapping(base);
-        base.patch(mapping(over));
+        base.patch(mapping(overrides));
         Value::Object(base.to_map())
     }
 
     #[test]
-    fn null_removes_mappings_merge_and_the_rest_replaces() {
+    fn patch_removes_nulls_merges_mappings_and_replaces_rest() {
         assert_eq!(
             patched(json!({"a": 1, "b": {"c": 1, "d": [1, 2]}, "e": 5}), json!({"a": null, "b": {"d": [3]}, "e": {"f": 1}})),
             json!({"b": {"c": 1, "d": [3]}, "e": {"f": 1}})
@@ -330,12 +332,12 @@ mod tests {
     }
 
     #[test]
-    fn values_with_the_same_text_stay_as_they_were() {
+    fn patch_keeps_value_with_same_text_form() {
         assert_eq!(patched(json!({"a": 2}), json!({"a": "2"})), json!({"a": 2}));
     }
 
     #[test]
-    fn equality_is_that_of_text_forms() {
+    fn deep_equal_compares_text_forms() {
         assert!(deep_equal(&json!({"a": 2}), &json!({"a": "2"})));
         assert!(!deep_equal(&json!({"a": null}), &json!({})));
         assert!(!deep_equal(&json!({"a": {}}), &json!({"a": null})));
@@ -343,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn places_name_the_nearest_thing_that_was_written() {
+    fn missing_key_resolves_to_nearest_ancestor_location() {
         let source = Arc::new(Source::File("a.yml".into()));
         let mut tree = Mapping::default();
         tree.insert_at(&["postgresql", "listen"], json!("x"), &Place::at(&source, 3, 7));

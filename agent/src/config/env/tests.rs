@@ -12,18 +12,18 @@ fn tree(variables: &[(&str, &str)]) -> Value {
 }
 
 #[test]
-fn the_site_and_the_raft_timeouts_have_variables() {
+fn site_and_raft_timeout_variables_are_read() {
     assert_eq!(tree(&[("SITE", "east"), ("RAFT_MIN_TIMEOUT", "0.8")]), json!({"site": "east", "raft": {"min_timeout": "0.8"}}));
 }
 
 #[test]
-fn the_rest_timeouts_have_variables() {
+fn rest_timeout_variables_are_read() {
     let variables = [("RESTAPI_HANDSHAKE_TIMEOUT", "3"), ("RESTAPI_REQUEST_TIMEOUT", "30")];
     assert_eq!(tree(&variables), json!({"restapi": {"handshake_timeout": 3, "request_timeout": 30}}));
 }
 
 #[test]
-fn every_group_finds_its_section() {
+fn variables_map_to_their_configuration_sections() {
     assert_eq!(
         tree(&[
             ("SCOPE", "demo"),
@@ -60,14 +60,14 @@ fn every_group_finds_its_section() {
 
 /// Must hold: C3-1
 #[test]
-fn the_new_name_of_a_log_setting_wins_over_the_old_one() {
+fn log_level_variable_overrides_legacy_name() {
     assert_eq!(tree(&[("LOGLEVEL", "DEBUG")]), json!({"log": {"level": "DEBUG"}}));
     assert_eq!(tree(&[("LOGLEVEL", "DEBUG"), ("LOG_LEVEL", "ERROR")]), json!({"log": {"level": "ERROR"}}));
 }
 
 /// Must hold: C6-2
 #[test]
-fn a_list_of_hosts_may_be_quoted_words_or_yaml() {
+fn hosts_variable_accepts_comma_separated_or_yaml_list() {
     let expected = json!({"etcd3": {"hosts": ["a:1", "b:2"]}});
     for text in ["'a:1','b:2'", "a:1, b:2", "['a:1', 'b:2']", "- a:1\n- b:2"] {
         assert_eq!(tree(&[("ETCD3_HOSTS", text)]), expected, "{text}");
@@ -76,20 +76,20 @@ fn a_list_of_hosts_may_be_quoted_words_or_yaml() {
 
 /// Must hold: C6-3
 #[test]
-fn a_user_name_alone_does_not_make_an_etcd_section() {
+fn username_alone_creates_no_etcd_section() {
     let environment = read(&[("ETCD3_USERNAME", "root")]);
     assert!(environment.tree().is_empty());
 }
 
 #[test]
-fn etcd_credentials_apply_to_the_section_of_a_file_and_select_no_other_store() {
+fn etcd_credentials_apply_only_to_configured_store() {
     let mut files = read(&[("ETCD3_HOST", "a")]).tree().clone();
     read(&[("ETCD3_USERNAME", "root"), ("ETCD3_PASSWORD", "secret"), ("ETCD_USERNAME", "stray")]).apply_to(&mut files);
     assert_eq!(Value::Object(files.to_map()), json!({"etcd3": {"host": "a", "username": "root", "password": "secret"}}));
 }
 
 #[test]
-fn what_cannot_be_read_is_ignored_with_a_warning() {
+fn unparsable_variables_are_ignored_with_warning() {
     let environment = read(&[("LOG_FILE_SIZE", "much"), ("RESTAPI_ALLOWLIST", "[a"), ("CTL_INSECURE", "maybe")]);
     assert!(environment.tree().is_empty());
     assert_eq!(environment.warnings().len(), 3, "{:?}", environment.warnings());
@@ -97,7 +97,7 @@ fn what_cannot_be_read_is_ignored_with_a_warning() {
 }
 
 #[test]
-fn a_warning_does_not_show_what_could_not_be_read() {
+fn parse_warning_omits_variable_value() {
     let environment = read(&[("ZOOKEEPER_AUTH_DATA", "digest: 'u:geheim")]);
     let [warning] = environment.warnings() else { panic!("{:?}", environment.warnings()) };
     assert!(warning.starts_with("Exception when parsing dict in PATRONI_ZOOKEEPER_AUTH_DATA, "), "{warning}");
@@ -110,19 +110,19 @@ fn empty_variables_are_unset_except_in_stores() {
 }
 
 #[test]
-fn a_log_format_is_a_text_with_placeholders_or_a_list() {
+fn log_format_is_placeholder_string_or_list() {
     assert_eq!(tree(&[("LOG_FORMAT", "%(message)s")]), json!({"log": {"format": "%(message)s"}}));
     assert_eq!(tree(&[("LOG_FORMAT", "message, levelname: level")]), json!({"log": {"format": ["message", {"levelname": "level"}]}}));
 }
 
 #[test]
-fn passwords_do_not_show() {
+fn debug_output_omits_passwords() {
     let shown = format!("{:?}", read(&[("SUPERUSER_PASSWORD", "geheim")]));
     assert!(!shown.contains("geheim"), "{shown}");
 }
 
 #[test]
-fn old_gaps_are_closed() {
+fn consul_scheme_pool_size_and_use_ssl_variables_are_read() {
     assert_eq!(tree(&[("CONSUL_SCHEME", "https")]), json!({"consul": {"scheme": "https"}}));
     assert_eq!(tree(&[("RESTAPI_THREAD_POOL_SIZE", "7")]), json!({"restapi": {"thread_pool_size": 7}}));
     assert_eq!(tree(&[("ZOOKEEPER_USE_SSL", "false")]), json!({"zookeeper": {"use_ssl": false}}));
@@ -130,7 +130,7 @@ fn old_gaps_are_closed() {
 
 proptest! {
     #[test]
-    fn no_environment_makes_the_reader_panic(
+    fn arbitrary_variables_never_panic_reader(
         name in "(LOG_FORMAT|RESTAPI_ALLOWLIST|LOG_MODE|ETCD3_HOSTS|KUBERNETES_LABELS|[A-Z_]{0,12})",
         value in proptest::collection::vec(any::<u8>(), 0..60),
     ) {
@@ -140,7 +140,7 @@ proptest! {
     }
 }
 
-/// The variables outside PostgreSQL, the REST API and the log, by what they begin with.
+/// The variables other than those for PostgreSQL, the REST API and logging, grouped by prefix.
 const EVERY_VARIABLE: &[(&str, &[&str])] = &[
     ("", &["CONFIGURATION", "NAME", "NAMESPACE", "SCOPE", "THREAD_POOL_SIZE", "THREAD_STACK_SIZE"]),
     ("CITUS_", &["DATABASE", "GROUP"]),
@@ -215,14 +215,14 @@ fn every_variable_is_read() {
     let names: Vec<String> =
         EVERY_VARIABLE.iter().flat_map(|(section, names)| names.iter().map(move |name| format!("{section}{name}"))).collect();
     let environment = read(&names.iter().map(|name| (name.as_str(), "1")).collect::<Vec<_>>());
-    let unread: Vec<&String> = names.iter().filter(|name| !environment.taken.contains(&format!("PATRONI_{name}"))).collect();
+    let unread: Vec<&String> = names.iter().filter(|name| !environment.consumed.contains(&format!("PATRONI_{name}"))).collect();
     assert!(unread.is_empty(), "{unread:?}");
     let expected = json!({"hosts": [1], "port": 1});
     assert_eq!(Value::Object(environment.tree().to_map())["exhibitor"], expected);
 }
 
 #[test]
-fn the_options_of_every_store_have_the_types_of_the_file() {
+fn store_variables_parse_to_same_types_as_file() {
     for (variables, expected) in [
         (
             &[
@@ -276,7 +276,7 @@ fn the_options_of_every_store_have_the_types_of_the_file() {
         ),
     ] {
         let found = tree(variables);
-        // In any order.
+        // The order of the keys does not matter.
         for (section, options) in expected.as_object().expect("sections") {
             assert_eq!(&found[section], options, "{section}");
         }

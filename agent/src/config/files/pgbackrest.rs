@@ -1,4 +1,4 @@
-//! The user's files in pgBackRest's format, which a repository's `include` and `include_path` name.
+//! Reads the user's pgBackRest configuration files, which a repository's `include` and `include_path` settings name.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,8 +14,8 @@ use crate::config::tree::{Mapping, Place, Source};
 /// The sections that describe a repository.
 pub(super) const REPOSITORIES: [&str; 2] = ["quorate.backup", "quorate.recovery.source"];
 
-/// The largest file, in bytes.
-const LARGEST: u64 = 1 << 20;
+/// The maximum size of a file, in bytes.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// One option of a file, with the values of all its lines. An empty value removes the option.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ struct FileOption {
     values: Vec<String>,
 }
 
-/// The options in the `text` of a configuration file, or the number of a line that is invalid. The line may hold a secret.
+/// Parses a configuration file. The error is only the number of the invalid line, because the line may contain a secret.
 fn parse(text: &str) -> Result<Vec<FileOption>, usize> {
     let mut options: Vec<FileOption> = Vec::new();
     let mut positions = std::collections::HashMap::new();
@@ -40,7 +40,7 @@ fn parse(text: &str) -> Result<Vec<FileOption>, usize> {
         }
         let (name, value) = line.split_once('=').map(|(name, value)| (name.trim(), value.trim())).ok_or(number)?;
         let section = section.filter(|_| !name.is_empty()).ok_or(number)?;
-        if has_decoration(name, value) {
+        if has_quotes_or_comment(name, value) {
             return Err(number);
         }
         let position = *positions.entry((section, name)).or_insert(options.len());
@@ -55,8 +55,8 @@ fn parse(text: &str) -> Result<Vec<FileOption>, usize> {
     Ok(options)
 }
 
-/// Whether the value has quotes or a comment, which pgBackRest would take for a part of it. A secret may look like that.
-fn has_decoration(name: &str, value: &str) -> bool {
+/// Whether the value has quotes or a comment, which pgBackRest would read as part of it. Secrets are exempt: they may contain either.
+fn has_quotes_or_comment(name: &str, value: &str) -> bool {
     let is_secret = ["pass", "secret", "token"].iter().any(|word| name.contains(word));
     let is_quoted = ['"', '\''].into_iter().any(|quote| value.starts_with(quote) && value.ends_with(quote));
     !is_secret && (is_quoted || value.contains(" #") || value.contains("\t#"))
@@ -66,12 +66,13 @@ fn has_decoration(name: &str, value: &str) -> bool {
 pub(in crate::config) fn read_options(tree: &mut Mapping) -> Result<(), KeyError> {
     for repository in REPOSITORIES {
         add_included(tree, repository)?;
-        omit_those_of_include_path(tree, repository);
+        omit_include_path_options(tree, repository);
     }
     Ok(())
 }
 
-/// A file may be absent. Any other failure is an error, because the file may hold the encryption key.
+/// Adds the options of the files in `include`. A missing file is skipped. Any other failure is an error, because the file may hold the
+/// encryption key.
 fn add_included(tree: &mut Mapping, repository: &str) -> Result<(), KeyError> {
     let key = format!("{repository}.include");
     let Some(entry) = tree.find(&key).cloned() else { return Ok(()) };
@@ -83,7 +84,7 @@ fn add_included(tree: &mut Mapping, repository: &str) -> Result<(), KeyError> {
             continue;
         }
         let hint = "the file needs a line such as `[global]`, and then one `option=value` per line, without quotes or a comment";
-        let options = read(&file).map_err(|why| error(&key, &entry, &format!("cannot read {}: {why}", file.display()), hint))?;
+        let options = read(&file).map_err(|reason| error(&key, &entry, &format!("cannot read {}: {reason}", file.display()), hint))?;
         for option in options {
             insert(tree, repository, &option, option.values.clone().into(), &file);
         }
@@ -91,8 +92,9 @@ fn add_included(tree: &mut Mapping, repository: &str) -> Result<(), KeyError> {
     Ok(())
 }
 
-/// pgBackRest reads these files itself, reports their errors, and refuses an option that the generated file repeats.
-fn omit_those_of_include_path(tree: &mut Mapping, repository: &str) {
+/// Omits the options that the files in `include_path` set from the generated file. pgBackRest reads those files itself, reports their
+/// errors, and rejects an option that the generated file repeats.
+fn omit_include_path_options(tree: &mut Mapping, repository: &str) {
     let Some(Value::String(directory)) = tree.find(&format!("{repository}.include_path")).map(|entry| entry.node.to_value()) else {
         return;
     };
@@ -101,7 +103,7 @@ fn omit_those_of_include_path(tree: &mut Mapping, repository: &str) {
     files.sort();
     for file in files {
         for option in read(&file).unwrap_or_default() {
-            // The agent must know a retention that overrides its own. It never generates that outside `[global]`.
+            // The agent must know a retention setting that overrides its own. It generates that option only in `[global]`.
             let is_retention = option.name.contains("retention-full") && option.section != "global";
             insert(tree, repository, &option, if is_retention { option.values.clone().into() } else { Value::Null }, &file);
         }
@@ -119,7 +121,7 @@ fn read(file: &Path) -> Result<Vec<FileOption>, String> {
     if !metadata.is_file() {
         return Err("it is not a regular file".to_owned());
     }
-    if metadata.len() > LARGEST {
+    if metadata.len() > MAX_FILE_BYTES {
         return Err("it is larger than 1 MiB".to_owned());
     }
     parse(&fs::read_to_string(file).map_err(|error| error.to_string())?).map_err(|line| format!("line {line} is invalid"))
@@ -131,7 +133,7 @@ mod tests {
     use crate::config::{Environment, LocalConfig};
 
     #[test]
-    fn repeated_options_are_lists_and_mistakes_name_their_line() {
+    fn repeated_options_become_lists_and_errors_name_line() {
         let options =
             parse("\u{feff}# own\r\n[global]\r\n exclude = a \r\npass=x= #y\r\n\r\n[main]\r\nexclude=c\r\ndelta=\r\n[global]\r\nexclude=b")
                 .unwrap();
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn later_files_win_and_pgbackrest_reads_its_include_path_itself() {
+    fn later_files_override_and_include_path_options_are_omitted() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
         fs::create_dir(directory.path().join("conf.d")).unwrap();

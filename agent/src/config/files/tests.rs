@@ -14,7 +14,7 @@ fn load(directory: &Path, text: &str, secret: &[u8], environment: Environment) -
 }
 
 #[test]
-fn every_secret_can_come_from_a_file_that_a_reload_reads_again() {
+fn every_secret_loads_and_reloads_from_file() {
     let directory = tempfile::tempdir().unwrap();
     let keys = "restapi.authentication.password restapi.auth restapi.keyfile_password ctl.authentication.password ctl.keyfile_password \
         postgresql.authentication.superuser.password postgresql.authentication.rewind.sslpassword etcd.password etcd3.password \
@@ -24,10 +24,10 @@ fn every_secret_can_come_from_a_file_that_a_reload_reads_again() {
         let mut document = json!({key.split('.').next().unwrap(): {}});
         document["quorate"] = json!({"secret_files": {key: directory.path().join("secret")}});
         let text = document.to_string();
-        let of_file = load(directory.path(), &text, b"007\n  \n", Environment::empty()).unwrap();
-        let of_variable = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text.as_str())])).unwrap();
+        let from_file = load(directory.path(), &text, b"007\n  \n", Environment::empty()).unwrap();
+        let from_variable = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text.as_str())])).unwrap();
         fs::write(directory.path().join("secret"), "\u{feff}#a: 'b' \r\n").unwrap();
-        for local in [of_file, of_variable] {
+        for local in [from_file, from_variable] {
             assert_eq!(local.value(key), Some(&json!("007")), "{key}");
             let next = local.read_again().unwrap().unwrap();
             assert_eq!([&local, &next].map(|it| it.warnings().concat().contains("includes the spaces")), [false, true]);
@@ -37,7 +37,7 @@ fn every_secret_can_come_from_a_file_that_a_reload_reads_again() {
 }
 
 #[test]
-fn an_unusable_secret_file_is_an_error_with_its_place() {
+fn invalid_secret_file_error_has_location() {
     let directory = tempfile::tempdir().unwrap();
     for (from, to, secret, expected) in [
         ("", "", &b"\n"[..], "it is empty"),
@@ -59,7 +59,7 @@ fn an_unusable_secret_file_is_an_error_with_its_place() {
 }
 
 #[test]
-fn a_variable_overrides_a_secret_file_with_a_warning() {
+fn variable_overrides_secret_file_with_warning() {
     let directory = tempfile::tempdir().unwrap();
     let local = load(directory.path(), RAFT, b"file", Environment::read([("PATRONI_RAFT_PASSWORD", "variable")])).unwrap();
     assert_eq!(local.value("raft.password"), Some(&json!("variable")));
@@ -67,7 +67,7 @@ fn a_variable_overrides_a_secret_file_with_a_warning() {
 }
 
 #[test]
-fn relative_paths_start_at_the_file_only_on_request() {
+fn relative_paths_resolve_against_file_only_if_enabled() {
     let directory = tempfile::tempdir().unwrap();
     let paths = "raft: {data_dir: r, tls: {ca: /ca}}\npostgresql: {authentication: {rewind: {sslrootcert: system}}}\n";
     for (more, expected) in [("", json!("r")), ("quorate: {relative_paths: true}", json!(directory.path().join("r")))] {
@@ -78,7 +78,7 @@ fn relative_paths_start_at_the_file_only_on_request() {
 }
 
 #[test]
-fn included_files_override_in_order_and_may_be_absent_or_empty() {
+fn includes_override_in_order_and_may_be_missing_or_empty() {
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
     let main = "tags: {a: 1, b: 1, c: 1}\nquorate: {include: [first.yml, absent.yml, empty.yml, last.yml]}";

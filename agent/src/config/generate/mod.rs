@@ -41,13 +41,13 @@ pub(super) struct Host {
     address: String,
 }
 
-/// This machine; nothing, and a warning, if it has no name or the name has no address.
+/// Returns this machine's name and address, or a warning if the host name cannot be read or resolved.
 pub(super) fn this_host() -> (Option<Host>, Option<String>) {
     let found = fs::read_to_string("/proc/sys/kernel/hostname").map_err(|error| error.to_string()).and_then(|name| {
         let name = name.trim().to_owned();
         let mut addresses: Vec<IpAddr> =
             (name.as_str(), 0).to_socket_addrs().map_err(|error| error.to_string())?.map(|address| address.ip()).collect();
-        // IPv4 first.
+        // Prefer an IPv4 address.
         addresses.sort_by_key(IpAddr::is_ipv6);
         let address = addresses.first().ok_or("the host name has no address")?.to_string();
         Ok(Host { name, address })
@@ -58,16 +58,17 @@ pub(super) fn this_host() -> (Option<Host>, Option<String>) {
     }
 }
 
-/// The environment's overrides. As in an agent without a file, `PATRONI_CONFIGURATION` hides the individual variables.
+/// Returns the environment with the overrides that apply to a generated configuration. As for an agent without a file,
+/// `PATRONI_CONFIGURATION` replaces the individual variables.
 ///
 /// # Errors
 ///
-/// It is not a YAML mapping.
+/// `PATRONI_CONFIGURATION` is not a YAML mapping, or the variables cannot be loaded.
 pub(super) fn laid_over(environment: &Environment) -> Result<Environment, ConfigError> {
     Ok(environment.with_tree(source::load(None, environment)?.tree))
 }
 
-/// The template of every generated configuration.
+/// Returns the base of every generated configuration, with the environment's overrides applied.
 fn template(host: Option<&Host>, environment: &Environment) -> Value {
     let (name, address) = host.map_or((FILL_IN, FILL_IN), |host| (&host.name, &host.address));
     let (rest, server) = (format!("{address}:8008"), format!("{address}:5432"));
@@ -97,7 +98,7 @@ fn template(host: Option<&Host>, environment: &Environment) -> Value {
         Content::Mapping(mut mapping) => {
             mapping.patch(environment.tree().clone());
             let mut config = Value::Object(mapping.to_map());
-            // Both must be mappings, whatever the environment put there.
+            // Both sections must be mappings, even if the environment set another type.
             for section in ["/postgresql", "/postgresql/authentication"] {
                 if let Some(value) = config.pointer_mut(section).filter(|value| !value.is_object()) {
                     *value = json!({});
@@ -109,7 +110,7 @@ fn template(host: Option<&Host>, environment: &Environment) -> Value {
     }
 }
 
-/// The defaults of the cluster-wide parameters, as an operator would write them.
+/// Returns the defaults of the cluster-wide parameters, with integers as numbers, as an operator would write them.
 fn default_parameters() -> Map<String, Value> {
     let mut parameters = cluster_wide::defaults();
     for value in parameters.values_mut() {
@@ -152,7 +153,7 @@ fn written(config: &Value, postgresql: &Value) -> String {
     text
 }
 
-/// `name: value` in block style, every line after `indent`.
+/// Appends `name: value` in YAML block style, with each line prefixed by `indent`.
 fn block(text: &mut String, name: &str, value: &Value, indent: &str) {
     let mut map = Map::new();
     map.insert(name.to_owned(), value.clone());

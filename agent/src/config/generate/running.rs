@@ -1,4 +1,4 @@
-//! `--generate-config`: a configuration that adopts a running server.
+//! `--generate-config`: generates a configuration that adopts a running server.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use super::{FILL_IN, Host, default_parameters, template, written};
 use crate::config::env::Environment;
 
 /// Timeout for all queries to the server.
-const PATIENCE: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Credential settings: libpq keyword, configuration key and libpq variable.
 const CREDENTIALS: [(&str, &str, &str); 12] = [
@@ -31,12 +31,12 @@ const CREDENTIALS: [(&str, &str, &str); 12] = [
     ("channel_binding", "channel_binding", "PGCHANNELBINDING"),
     ("sslnegotiation", "sslnegotiation", "PGSSLNEGOTIATION"),
 ];
-/// The connection keywords that locate the server.
-const PLACE: [(&str, &str); 3] = [("host", "PGHOST"), ("port", "PGPORT"), ("dbname", "PGDATABASE")];
+/// The connection keywords that locate the server, and their libpq variables.
+const SERVER_KEYWORDS: [(&str, &str); 3] = [("host", "PGHOST"), ("port", "PGPORT"), ("dbname", "PGDATABASE")];
 /// Implicit defaults of a connection string.
-const IMPLIED: [(&str, &str); 4] =
+const DSN_DEFAULTS: [(&str, &str); 4] =
     [("sslmode", "prefer"), ("gssencmode", "prefer"), ("channel_binding", "prefer"), ("sslnegotiation", "postgres")];
-/// Parameters that stay local: file locations, and commands, which editors of the dynamic configuration should not be able to set.
+/// Parameters that stay in the local file: file locations, and commands, which editors of the dynamic configuration must not control.
 pub(crate) const OWN_PARAMETERS: [&str; 9] = [
     "archive_command",
     "restore_command",
@@ -48,26 +48,26 @@ pub(crate) const OWN_PARAMETERS: [&str; 9] = [
     "hosts_file",
     "config_file",
 ];
-/// What a line of `pg_hba.conf` begins with; the last three since version 16.
-const HBA_WORDS: [&str; 9] =
+/// The keywords that begin a line of `pg_hba.conf`. The last three exist since PostgreSQL 16.
+const HBA_KEYWORDS: [&str; 9] =
     ["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc", "include", "include_if_exists", "include_dir"];
 
 /// The settings read from the server.
 pub(crate) struct RunningServer {
     pub(crate) survey: Survey,
-    /// libpq's keywords of the connection that was used.
+    /// The libpq parameters of the connection that was used.
     connection: BTreeMap<String, String>,
     /// The lines of `pg_hba.conf`, if it is in the default location.
     pg_hba: Option<Vec<String>>,
-    /// The lines of `pg_ident.conf`, likewise.
+    /// The lines of `pg_ident.conf`, if it is in the default location.
     pg_ident: Option<Vec<String>>,
-    /// The lines of `pg_hosts.conf`, likewise.
+    /// The lines of `pg_hosts.conf`, if it is in the default location.
     pg_hosts: Option<Vec<String>>,
     pub(crate) bin_dir: String,
 }
 
 impl RunningServer {
-    /// Inspects the server as the superuser named by `dsn`, libpq's variables or `PATRONI_*`. Calls `ask` if no password is set.
+    /// Inspects the server as the superuser named by `dsn`, libpq's variables or `PATRONI_*`. Calls `prompt_password` if none is set.
     ///
     /// # Errors
     ///
@@ -76,17 +76,17 @@ impl RunningServer {
         dsn: Option<&str>,
         environment: &Environment,
         variable: impl Fn(&str) -> Option<String>,
-        ask: impl AsyncFnOnce(&str) -> Option<String>,
+        prompt_password: impl AsyncFnOnce(&str) -> Option<String>,
     ) -> Result<Self, String> {
         let mut connection = connection(dsn, environment, variable)?;
         if !connection.contains_key("password") {
             let user = connection.get("user").cloned().unwrap_or_default();
-            let password = ask(&format!("Password of `{user}`: "))
+            let password = prompt_password(&format!("Password of `{user}`: "))
                 .await
                 .ok_or_else(|| format!("no password supplied for user `{user}`\n\nhint: set PGPASSWORD, or include it in --dsn"))?;
             connection.insert("password".to_owned(), password);
         }
-        let survey = survey::survey(&connection, Deadline::after(PATIENCE)).await.map_err(|error| error.to_string())?;
+        let survey = survey::survey(&connection, Deadline::after(QUERY_TIMEOUT)).await.map_err(|error| error.to_string())?;
         let parameter = |name: &str| survey.parameters.get(name).map(String::as_str).unwrap_or_default();
         let data_dir = Path::new(parameter("data_directory"));
         let bin_dir = bin_dir(data_dir)?;
@@ -98,8 +98,8 @@ impl RunningServer {
             let text = fs::read_to_string(&path).map_err(|error| format!("cannot read `{}`: {error}", path.display()))?;
             Ok(Some(text.lines().map(|line| line.trim().to_owned()).collect()))
         };
-        let words = if survey.version >= 160_000 { &HBA_WORDS[..] } else { &HBA_WORDS[..6] };
-        let is_rule = |line: &String| line.split_whitespace().next().is_some_and(|word| words.contains(&word));
+        let keywords = if survey.version >= 160_000 { &HBA_KEYWORDS[..] } else { &HBA_KEYWORDS[..6] };
+        let is_rule = |line: &String| line.split_whitespace().next().is_some_and(|word| keywords.contains(&word));
         let is_mapping = |line: &String| !line.is_empty() && !line.starts_with('#');
         let pg_hba = lines("hba_file", "pg_hba.conf")?.map(|lines| lines.into_iter().filter(is_rule).collect());
         let pg_ident = lines("ident_file", "pg_ident.conf")?.map(|lines| lines.into_iter().filter(is_mapping).collect());
@@ -109,7 +109,7 @@ impl RunningServer {
     }
 }
 
-/// Connection parameters from `dsn`, then libpq's variables, then the `PATRONI_*` superuser variables.
+/// Returns the connection parameters. `dsn` takes precedence, then libpq's variables, then the `PATRONI_*` superuser variables.
 fn connection(
     dsn: Option<&str>,
     environment: &Environment,
@@ -120,17 +120,19 @@ fn connection(
         None => BTreeMap::new(),
     };
     let tree = Value::Object(environment.tree().to_map());
-    for (keyword, ours, theirs) in CREDENTIALS.into_iter().chain(PLACE.map(|(keyword, theirs)| (keyword, "", theirs))) {
-        let of_libpq = || variable(theirs).filter(|value| !theirs.is_empty() && !value.is_empty());
-        let of_ours = || tree.pointer(&format!("/postgresql/authentication/superuser/{ours}")).map(values::text);
+    for (keyword, config_key, libpq_variable) in
+        CREDENTIALS.into_iter().chain(SERVER_KEYWORDS.map(|(keyword, libpq_variable)| (keyword, "", libpq_variable)))
+    {
+        let from_libpq = || variable(libpq_variable).filter(|value| !libpq_variable.is_empty() && !value.is_empty());
+        let from_config = || tree.pointer(&format!("/postgresql/authentication/superuser/{config_key}")).map(values::text);
         if !connection.contains_key(keyword)
-            && let Some(value) = of_libpq().or_else(of_ours)
+            && let Some(value) = from_libpq().or_else(from_config)
         {
             connection.insert(keyword.to_owned(), value);
         }
     }
     if dsn.is_some() {
-        for (keyword, value) in IMPLIED {
+        for (keyword, value) in DSN_DEFAULTS {
             connection.entry(keyword.to_owned()).or_insert_with(|| value.to_owned());
         }
     }
@@ -142,7 +144,7 @@ fn connection(
     Ok(connection)
 }
 
-/// The directory of the running postmaster's executable.
+/// Returns the directory of the running postmaster's executable.
 fn bin_dir(data_dir: &Path) -> Result<String, String> {
     let path = data_dir.join("postmaster.pid");
     let text = fs::read_to_string(&path).map_err(|error| {
@@ -159,16 +161,16 @@ fn bin_dir(data_dir: &Path) -> Result<String, String> {
     Ok(program.parent().map(|directory| directory.to_string_lossy().into_owned()).unwrap_or_default())
 }
 
-/// The configuration that adopts `server`, without a final newline.
+/// Renders the configuration that adopts `server`, without a final newline.
 pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Environment, server: &RunningServer) -> String {
     let mut config = template(host, environment);
     let parameters = &server.survey.parameters;
     let get = |name: &str| parameters.get(name).filter(|value| !value.is_empty());
-    let (mut shared, mut own) = (default_parameters(), Map::new());
+    let (mut shared, mut local) = (default_parameters(), Map::new());
     for (name, value) in parameters {
         match name.as_str() {
             "data_directory" | "cluster_name" | "listen_addresses" | "port" => {}
-            name if OWN_PARAMETERS.contains(&name) => drop(own.insert(name.to_owned(), value.as_str().into())),
+            name if OWN_PARAMETERS.contains(&name) => drop(local.insert(name.to_owned(), value.as_str().into())),
             name => drop(shared.insert(name.to_owned(), value.as_str().into())),
         }
     }
@@ -180,16 +182,16 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
     let port = get("port").map_or("5432", String::as_str);
     let address = values::text(&postgresql["connect_address"]);
     let address = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-    let outside = server.connection.get("port").map_or(port, String::as_str);
-    postgresql["connect_address"] = format!("{address}:{outside}").into();
+    let connect_port = server.connection.get("port").map_or(port, String::as_str);
+    postgresql["connect_address"] = format!("{address}:{connect_port}").into();
     postgresql["listen"] = format!("{}:{port}", get("listen_addresses").map(String::as_str).unwrap_or_default()).into();
     postgresql["bin_dir"] = server.bin_dir.as_str().into();
     if let Some(directory) = get("data_directory") {
         postgresql["data_dir"] = directory.as_str().into();
-        // Distributions keep it elsewhere, and the agent would look for it in the data directory.
+        // Distributions keep `postgresql.conf` outside the data directory, where the agent would not find it by default.
         let configured = get("config_file").and_then(|file| Path::new(file).parent()).filter(|parent| *parent != Path::new(directory));
-        if let Some(elsewhere) = configured {
-            postgresql["config_dir"] = elsewhere.to_string_lossy().into();
+        if let Some(config_dir) = configured {
+            postgresql["config_dir"] = config_dir.to_string_lossy().into();
         }
     }
     let superuser: Map<String, Value> = CREDENTIALS
@@ -198,7 +200,7 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
         .filter_map(|(keyword, key, _)| Some(((*key).to_owned(), server.connection.get(*keyword)?.as_str().into())))
         .collect();
     postgresql["authentication"] = json!({"superuser": superuser, "replication": {"username": FILL_IN, "password": FILL_IN}});
-    postgresql["parameters"] = own.into();
+    postgresql["parameters"] = local.into();
     if let Some(lines) = &server.pg_hba {
         postgresql["pg_hba"] = json!(lines);
     }
@@ -240,7 +242,7 @@ mod tests {
 
     /// Must hold: C15-4
     #[test]
-    fn every_parameter_of_the_server_is_in_the_file() {
+    fn generated_file_contains_every_server_parameter() {
         let config = read(
             &server(&[
                 ("archive_command", "cp %p /archive/%f"),
@@ -267,11 +269,11 @@ mod tests {
         assert_eq!((&postgresql["pg_hba"], postgresql.get("pg_ident")), (&json!(["local all all peer"]), None));
         let superuser =
             json!({"username": "boss", "password": "secret", "sslmode": "prefer", "gssencmode": "prefer", "channel_binding": "prefer"});
-        assert_eq!(postgresql["authentication"]["superuser"], superuser, "15 knows no sslnegotiation");
+        assert_eq!(postgresql["authentication"]["superuser"], superuser, "PostgreSQL 15 has no sslnegotiation");
     }
 
     #[test]
-    fn the_superuser_is_looked_for_in_the_string_then_in_libpqs_variables_then_in_ours() {
+    fn superuser_comes_from_dsn_then_libpq_then_patroni_variables() {
         let environment = Environment::read([("PATRONI_SUPERUSER_USERNAME", "ours"), ("PATRONI_SUPERUSER_PASSWORD", "ours")]);
         let libpq = |name: &str| (name == "PGUSER").then(|| "theirs".to_owned());
         let user = |dsn| connection(dsn, &environment, libpq).map(|found| (found["user"].clone(), found["password"].clone()));

@@ -1,4 +1,4 @@
-//! `--generate-sample-config`: a configuration for a new cluster, with placeholders to fill in.
+//! `--generate-sample-config`: generates a configuration for a new cluster, with placeholders to fill in.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use super::{FILL_IN, Host, default_parameters, template, written};
 use crate::config::env::Environment;
 use crate::config::validate;
 
-/// The major version of the PostgreSQL programs that the environment points to.
+/// Returns the major version of the PostgreSQL programs that the environment points to.
 ///
 /// # Errors
 ///
@@ -22,7 +22,7 @@ pub(in crate::config) fn installed_major(environment: &Environment) -> Result<u3
     validate::major_version_of(&path).map_err(|error| format!("Failed to get postgres version: {error}"))
 }
 
-/// The sample for `host` and this major version, with environment overrides and without a final newline.
+/// Renders the sample for `host` and the `major` version, with environment overrides and without a final newline.
 pub(in crate::config) fn sample(host: Option<&Host>, major: u32, environment: &Environment) -> String {
     let mut config = template(host, environment);
     let replication = config["postgresql"]["authentication"]["replication"]["username"].clone();
@@ -40,7 +40,7 @@ pub(in crate::config) fn sample(host: Option<&Host>, major: u32, environment: &E
     written(&config, &dynamic(major))
 }
 
-/// The section `postgresql` of the new cluster's dynamic configuration.
+/// Returns the `postgresql` section of the new cluster's dynamic configuration.
 fn dynamic(major: u32) -> Value {
     let mut parameters = default_parameters();
     parameters.insert("wal_level".to_owned(), "replica".into());
@@ -70,13 +70,13 @@ mod tests {
 
     /// Must hold: C15-1
     #[test]
-    fn the_sample_is_as_people_know_it() {
+    fn default_sample_matches_snapshot() {
         insta::assert_snapshot!(sample(Some(&host()), 15, &Environment::empty()));
     }
 
     /// Must hold: C15-2
     #[test]
-    fn the_environment_is_laid_over_the_sample() {
+    fn environment_overrides_sample() {
         let environment = Environment::read([
             ("PATRONI_SCOPE", "x"),
             ("PATRONI_REPLICATION_USERNAME", "rep"),
@@ -91,31 +91,31 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_configuration_in_the_environment_hides_the_single_variables() {
-        let made = |configuration: &str| {
+    fn configuration_variable_replaces_individual_variables() {
+        let generate = |configuration: &str| {
             let environment = Environment::read([("PATRONI_NAME", "single"), ("PATRONI_CONFIGURATION", configuration)]);
             laid_over(&environment).map(|environment| read(&sample(Some(&host()), 15, &environment)))
         };
-        let config = made("{scope: x, postgresql: {bin_dir: /bin}}").expect("valid YAML");
+        let config = generate("{scope: x, postgresql: {bin_dir: /bin}}").expect("valid YAML");
         assert_eq!((&config["scope"], &config["name"]), (&json!("x"), &json!("node1")));
         assert_eq!((&config["postgresql"]["bin_dir"], &config["postgresql"]["listen"]), (&json!("/bin"), &json!("192.0.2.1:5432")));
-        assert_eq!(made("{}").expect("nothing is said")["name"], "single");
-        for damaged in ["postgresql: x", "postgresql: ''", "postgresql: {authentication: [x]}", "postgresql: {authentication: null}"] {
-            let config = made(damaged).expect("valid YAML");
-            assert_eq!(config["postgresql"]["authentication"]["rewind"]["username"], "rewind_user", "{damaged}");
+        assert_eq!(generate("{}").expect("an empty mapping is valid")["name"], "single");
+        for malformed in ["postgresql: x", "postgresql: ''", "postgresql: {authentication: [x]}", "postgresql: {authentication: null}"] {
+            let config = generate(malformed).expect("valid YAML");
+            assert_eq!(config["postgresql"]["authentication"]["rewind"]["username"], "rewind_user", "{malformed}");
         }
-        assert!(made("[x]").is_err());
+        assert!(generate("[x]").is_err());
     }
 
     #[test]
-    fn an_old_server_keeps_segments() {
+    fn postgres_12_sample_uses_wal_keep_segments() {
         let config = read(&sample(Some(&host()), 12, &Environment::empty()));
         let parameters = &config["bootstrap"]["dcs"]["postgresql"]["parameters"];
         assert_eq!((&parameters["wal_keep_segments"], parameters.get("wal_keep_size")), (&json!(8), None));
     }
 
     #[test]
-    fn an_unknown_address_is_to_be_filled_in() {
+    fn unknown_host_becomes_placeholder() {
         let config = read(&sample(None, 15, &Environment::empty()));
         assert_eq!((&config["name"], &config["restapi"]["listen"]), (&json!("#FIXME"), &json!("#FIXME:8008")));
     }

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::config::{Environment, LocalConfig, yaml};
 
-fn anything() -> impl Strategy<Value = Value> {
+fn any_value() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
         any::<bool>().prop_map(Value::from),
@@ -44,7 +44,7 @@ fn set(tree: &mut Value, path: &str, value: Value) {
     target[key] = value;
 }
 
-fn good() -> Value {
+fn valid_config() -> Value {
     json!({
         "name": "n", "scope": "s", "restapi": {"listen": "a:1"}, "etcd3": {"host": "a"}, "log": {}, "tags": {}, "bootstrap": {"dcs": {}},
         "watchdog": {}, "quorate": {},
@@ -53,7 +53,7 @@ fn good() -> Value {
 }
 
 /// Builds every typed view of a configuration.
-fn use_all_of(local: &LocalConfig, dynamic: &Map<String, Value>) {
+fn build_all_views(local: &LocalConfig, dynamic: &Map<String, Value>) {
     for (settings, _) in [super::effective(local, &Map::new()), super::effective(local, dynamic)].into_iter().flatten() {
         assert!(!settings.postgresql.create_replica_methods.is_empty());
         assert!(!settings.scope.is_empty());
@@ -80,71 +80,71 @@ const FILES: [&str; 5] = [
 
 proptest! {
     #[test]
-    fn no_values_make_the_settings_panic(
-        changes in proptest::collection::vec((PATHS, anything()), 0..6),
-        dynamic in proptest::collection::vec(("(ttl|pause|slots|postgresql|standby_cluster|quorate|loop_wait)", anything()), 0..3),
+    fn arbitrary_values_never_cause_panic(
+        changes in proptest::collection::vec((PATHS, any_value()), 0..6),
+        dynamic in proptest::collection::vec(("(ttl|pause|slots|postgresql|standby_cluster|quorate|loop_wait)", any_value()), 0..3),
     ) {
-        let mut tree = good();
+        let mut tree = valid_config();
         for (path, value) in changes {
             set(&mut tree, &path, value);
         }
         let text = yaml::block(&tree);
         let environment = Environment::read([("PATRONI_CONFIGURATION", text.as_str())]);
         let Ok(local) = LocalConfig::load(None, environment) else { return Ok(()) };
-        use_all_of(&local, &dynamic.into_iter().collect());
+        build_all_views(&local, &dynamic.into_iter().collect());
     }
 
     #[test]
-    fn no_damage_to_a_file_makes_the_settings_panic(
+    fn corrupted_files_never_cause_panic(
         file in prop::sample::select(FILES.to_vec()),
         damage in proptest::collection::vec((any::<prop::sample::Index>(), 0..12_usize, "[-a-z0-9:{}\\[\\]&*!|>'\"%@#, \n]{0,6}|\\PC{0,2}"), 1..6),
     ) {
         let file = ["{DATA}", "{BIN}", "{DIR}"].iter().fold(file.to_owned(), |file, place| file.replace(place, "/nonexistent"));
         let mut bytes = file.into_bytes();
-        for (place, length, instead) in damage {
+        for (place, length, replacement) in damage {
             let place = place.index(bytes.len());
             let end = bytes.len().min(place + length);
-            bytes.splice(place..end, instead.into_bytes());
+            bytes.splice(place..end, replacement.into_bytes());
         }
         let text = String::from_utf8_lossy(&bytes);
         let environment = Environment::read([("PATRONI_CONFIGURATION", &*text)]);
         let Ok(local) = LocalConfig::load(None, environment) else { return Ok(()) };
-        use_all_of(&local, &Map::new());
+        build_all_views(&local, &Map::new());
     }
 
     #[test]
-    fn no_variables_make_the_settings_panic(
+    fn arbitrary_variables_never_cause_panic(
         values in proptest::collection::vec(
             (any::<prop::sample::Index>(), prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..40),
-                anything().prop_map(|value| yaml::flow(&value).into_bytes()),
+                any_value().prop_map(|value| yaml::flow(&value).into_bytes()),
             ]),
             0..12,
         ),
     ) {
         use std::os::unix::ffi::OsStringExt as _;
-        // With Citus nothing is read any further.
+        // Skip the Citus variables: a `citus` section is rejected before the other settings are read.
         let lines = include_str!("../../../tests/fixtures/config/variables.env").lines().filter(|line| !line.starts_with("PATRONI_CITUS"));
         let known: Vec<(&str, &str)> = lines.filter_map(|line| line.split_once('=')).collect();
-        let good = known.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        let bad = values.into_iter().map(|(name, value)| (OsString::from(known[name.index(known.len())].0), OsString::from_vec(value)));
-        let variables: BTreeMap<OsString, OsString> = good.chain(bad).collect();
+        let valid = known.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
+        let arbitrary = values.into_iter().map(|(name, value)| (OsString::from(known[name.index(known.len())].0), OsString::from_vec(value)));
+        let variables: BTreeMap<OsString, OsString> = valid.chain(arbitrary).collect();
         let Ok(local) = LocalConfig::load(None, Environment::read(variables)) else { return Ok(()) };
-        use_all_of(&local, &Map::new());
+        build_all_views(&local, &Map::new());
     }
 }
 
 #[test]
-fn members_of_a_standby_cluster_are_built_as_its_section_says() {
+fn standby_cluster_uses_its_own_replica_methods() {
     let mut tree = good();
     tree["postgresql"]["create_replica_methods"] = json!(["wal_g", "basebackup"]);
     tree["postgresql"]["wal_g"] = json!({"command": "wal-g", "no_leader": true});
     tree["postgresql"]["barman"] = json!({"command": "barman recover"});
     let text = yaml::block(&tree);
-    let local = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text.as_str())])).expect("it can be read");
+    let local = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text.as_str())])).expect("loadable");
     let methods = |standby_cluster: Value| {
         let dynamic = Map::from_iter([("standby_cluster".to_owned(), standby_cluster)]);
-        let (settings, _) = super::effective(&local, &dynamic).expect("it can be used");
+        let (settings, _) = super::effective(&local, &dynamic).expect("valid settings");
         let name = |method: &ReplicaMethod| match method {
             ReplicaMethod::BaseBackup(_) => "basebackup".to_owned(),
             ReplicaMethod::Custom { name, .. } => name.clone(),
@@ -152,6 +152,6 @@ fn members_of_a_standby_cluster_are_built_as_its_section_says() {
         settings.postgresql.create_replica_methods.iter().map(name).collect::<Vec<_>>()
     };
     assert_eq!(methods(json!({"host": "x", "create_replica_methods": ["barman", "basebackup"]})), ["barman", "basebackup"]);
-    assert_eq!(methods(json!({"host": "x"})), ["basebackup"], "the other list is not consulted");
+    assert_eq!(methods(json!({"host": "x"})), ["basebackup"], "the list under `postgresql` is ignored");
     assert_eq!(methods(json!({"primary_slot_name": "x", "create_replica_methods": ["barman"]})), ["wal_g", "basebackup"], "C12-5");
 }

@@ -1,4 +1,4 @@
-//! Whole configurations: what people have on disk, and what becomes of it.
+//! Tests loading, merging and reloading of complete configurations, including realistic files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -70,12 +70,12 @@ fn effective(text: &str, dynamic: Value) -> EffectiveSettings {
     (*settings).clone()
 }
 
-/// `MINIMAL` with lines of YAML laid over it.
+/// Returns `MINIMAL` with the YAML lines of `more` appended.
 fn minimal_with(more: &str) -> String {
     format!("{MINIMAL}\n{more}\n")
 }
 
-fn refusal(text: &str) -> String {
+fn startup_error(text: &str) -> String {
     let node = Node::with(text);
     let loaded = LocalConfig::load(Some(&node.file()), Environment::empty());
     let error = match loaded.and_then(AgentSettings::new) {
@@ -86,7 +86,7 @@ fn refusal(text: &str) -> String {
 }
 
 #[test]
-fn the_file_of_a_production_guide_gives_what_its_author_meant() {
+fn production_guide_file_yields_expected_settings() {
     let node = Node::with(GUIDE);
     let local = node.load(&[]);
     let warnings: Vec<_> = local.warnings().iter().map(|line| line.rsplit_once("unknown key").expect("unknown").1).collect();
@@ -101,7 +101,7 @@ fn the_file_of_a_production_guide_gives_what_its_author_meant() {
     let effective = settings.effective(&dynamic).expect("usable");
     assert_eq!(effective.api_url, "http://192.0.2.1:8008/patroni");
     assert_eq!(effective.global.ttl, Duration::from_secs(30));
-    assert!(effective.tags.0.is_empty(), "switches that are off are not published");
+    assert!(effective.tags.0.is_empty(), "false boolean tags are not published");
     let postgresql = &effective.postgresql;
     assert!(postgresql.use_pg_rewind && postgresql.use_slots);
     assert_eq!(postgresql.parameters["max_wal_senders"], "20");
@@ -109,17 +109,17 @@ fn the_file_of_a_production_guide_gives_what_its_author_meant() {
     assert_eq!(postgresql.parameters["hot_standby"], "on");
     assert_eq!(postgresql.parameters["wal_keep_size"], "128MB");
     assert_eq!(postgresql.parameters["cluster_name"], "postgres-cluster");
-    assert_eq!(postgresql.authentication.superuser.password.as_ref().expect("one").expose(), "12345");
+    assert_eq!(postgresql.authentication.superuser.password.as_ref().expect("a password").expose(), "12345");
     let bootstrap = effective.bootstrap.as_ref().expect("a bootstrap section");
     assert_eq!(bootstrap.initdb, json!([{"encoding": "UTF8"}, "data-checksums"]));
     assert_eq!(bootstrap.pg_hba.len(), 3);
 }
 
 #[test]
-fn the_file_of_an_old_slide_deck_is_read() {
+fn old_slide_deck_file_yields_expected_settings() {
     let node = Node::with(SLIDES);
     let local = node.load(&[]);
-    let store = local.store().expect("a section of a store");
+    let store = local.store().expect("a store section");
     assert_eq!(store.section, "etcd");
     crate::config::stores::check(&store).expect("usable");
 
@@ -134,9 +134,10 @@ fn the_file_of_an_old_slide_deck_is_read() {
     assert_eq!(*options, json!([{"max-rate": "100M"}]));
 }
 
+/// Individual variables override the file, and `PATRONI_CONFIGURATION` is ignored.
 /// Must hold: C1-1
 #[test]
-fn a_variable_overrides_the_file_and_a_whole_configuration_beside_a_file_is_ignored() {
+fn only_individual_variables_override_file() {
     let node = Node::with(MINIMAL);
     let local = node.load(&[("SCOPE", "x"), ("CONFIGURATION", "scope: y\nname: z\n")]);
     assert_eq!((&local.tree()["scope"], &local.tree()["name"]), (&json!("x"), &json!("n1")));
@@ -144,7 +145,7 @@ fn a_variable_overrides_the_file_and_a_whole_configuration_beside_a_file_is_igno
 
 /// Must hold: C1-2
 #[test]
-fn a_whole_configuration_in_a_variable_hides_the_other_variables() {
+fn configuration_variable_replaces_individual_variables() {
     let environment = environment(&[("CONFIGURATION", "scope: y\nname: z\n"), ("NAME", "x")]);
     let local = LocalConfig::load(Some(Path::new("/nonexistent/quorate.yml")), environment).expect("loadable");
     assert_eq!(local.tree()["name"], "z");
@@ -152,25 +153,25 @@ fn a_whole_configuration_in_a_variable_hides_the_other_variables() {
 }
 
 #[test]
-fn variables_alone_are_a_configuration_and_nothing_is_none() {
+fn variables_alone_load_and_empty_configuration_fails() {
     let local = LocalConfig::load(None, environment(&[("SCOPE", "x")])).expect("loadable");
     assert_eq!(*local.origin(), Origin::Environment);
-    let error = LocalConfig::load(None, Environment::empty()).expect_err("nothing");
+    let error = LocalConfig::load(None, Environment::empty()).expect_err("an empty configuration");
     assert_eq!(error.to_string(), "Config is empty.");
 }
 
 #[test]
-fn a_mistyped_file_name_is_reported() {
+fn mistyped_file_name_is_reported() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("patorni.yml");
-    let error = LocalConfig::load(Some(&path), Environment::empty()).expect_err("nothing").to_string();
+    let error = LocalConfig::load(Some(&path), Environment::empty()).expect_err("a missing file").to_string();
     assert!(error.contains("patorni.yml`: No such file or directory") && error.contains("hint:"), "{error}");
     let local = LocalConfig::load(Some(&path), environment(&[("SCOPE", "x")])).expect("loadable");
     assert!(local.warnings().iter().any(|warning| warning.contains("patorni.yml` was not found")), "{:?}", local.warnings());
 }
 
 #[test]
-fn a_second_yaml_document_is_reported_with_its_remedy() {
+fn second_yaml_document_is_reported_with_hint() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("patroni.yml");
     for text in ["scope: x\n---\n", "---\nscope: x\n---\nname: y\n"] {
@@ -182,7 +183,7 @@ fn a_second_yaml_document_is_reported_with_its_remedy() {
 
 /// Must hold: C1-3
 #[test]
-fn files_of_a_directory_are_laid_over_each_other_in_order() {
+fn directory_files_are_merged_in_name_order() {
     let node = Node::new();
     node.write("00.yml", "scope: a\nname: n\ntags: {x: 1, y: 2}\nrestapi: {listen: 'a:1', allowlist: [a, b]}\n");
     node.write("10.yaml", "scope: b\nname: null\ntags: {y: 3}\nrestapi: {allowlist: [c]}\n");
@@ -196,7 +197,7 @@ fn files_of_a_directory_are_laid_over_each_other_in_order() {
 
 /// Must hold: C1-4
 #[test]
-fn an_empty_file_in_a_directory_is_refused() {
+fn empty_file_in_directory_is_rejected() {
     let node = Node::new();
     node.write("00.yml", "scope: a\n");
     node.write("10.yml", "# nothing\n");
@@ -205,63 +206,63 @@ fn an_empty_file_in_a_directory_is_refused() {
 }
 
 #[test]
-fn a_path_that_is_neither_file_nor_directory_is_refused() {
+fn device_as_configuration_path_is_rejected() {
     let error = LocalConfig::load(Some(Path::new("/dev/null")), Environment::empty()).expect_err("a device");
     assert_eq!(error.to_string(), "invalid config path: `/dev/null` is neither directory nor file");
 }
 
 #[test]
-fn bad_yaml_is_shown_with_file_line_and_column() {
-    let message = refusal("scope: demo\nrestapi:\n  listen:0.0.0.0:8008\n  x: 1\n");
+fn yaml_error_shows_file_line_and_column() {
+    let message = startup_error("scope: demo\nrestapi:\n  listen:0.0.0.0:8008\n  x: 1\n");
     assert!(message.starts_with("DIR/quorate.yml is not valid YAML (line "), "{message}");
     assert!(message.contains('^'), "{message}");
 }
 
 #[test]
-fn what_is_missing_is_named_with_the_way_to_give_it() {
+fn missing_key_error_explains_how_to_set_it() {
     assert_eq!(
-        refusal(&MINIMAL.replace("name: n1\n", "")),
+        startup_error(&MINIMAL.replace("name: n1\n", "")),
         "DIR/quorate.yml: `name` is not defined\n\nhint: add `name:` to the configuration file, or set PATRONI_NAME"
     );
     assert_eq!(
-        refusal(&MINIMAL.replace("  data_dir: {DATA}\n", "")),
+        startup_error(&MINIMAL.replace("  data_dir: {DATA}\n", "")),
         "DIR/quorate.yml:9:1: `postgresql.data_dir` is not defined\n\nhint: add `data_dir:` to the section `postgresql:` of the \
          configuration file, or set PATRONI_POSTGRESQL_DATA_DIR"
     );
-    let message = refusal(&MINIMAL.replace("  listen: 127.0.0.1:8008\n", "  connect_address: 127.0.0.1:8008\n"));
+    let message = startup_error(&MINIMAL.replace("  listen: 127.0.0.1:8008\n", "  connect_address: 127.0.0.1:8008\n"));
     assert!(message.starts_with("DIR/quorate.yml:3:1: Can not find \"restapi.listen\" config"), "{message}");
-    let message = refusal(&MINIMAL.replace("etcd3:\n  hosts: 127.0.0.1:2379\n", ""));
+    let message = startup_error(&MINIMAL.replace("etcd3:\n  hosts: 127.0.0.1:2379\n", ""));
     assert!(message.contains("Can not find suitable configuration of distributed configuration store"), "{message}");
     assert!(message.contains("Available implementations: "), "{message}");
 }
 
 #[test]
-fn a_directory_is_no_password_file() {
-    let message = refusal(&MINIMAL.replace("postgresql:\n", "postgresql:\n  pgpass: {DATA}\n"));
+fn directory_as_pgpass_is_rejected() {
+    let message = startup_error(&MINIMAL.replace("postgresql:\n", "postgresql:\n  pgpass: {DATA}\n"));
     assert_eq!(message, "DIR/quorate.yml:10:3: 'DIR/data' exists and it's not a file, check your `postgresql.pgpass` configuration");
 }
 
 #[test]
-fn an_unusable_address_is_shown() {
-    let message = refusal(&MINIMAL.replace("127.0.0.1:8008", "127.0.0.1"));
+fn invalid_listen_address_is_reported() {
+    let message = startup_error(&MINIMAL.replace("127.0.0.1:8008", "127.0.0.1"));
     assert!(
         message
             .starts_with("DIR/quorate.yml:4:3: Invalid \"restapi\" config: expected <HOST>:<PORT> for \"listen\", but got \"127.0.0.1\""),
         "{message}"
     );
-    let message = refusal(&MINIMAL.replace("127.0.0.1:5432", "127.0.0.1:many"));
+    let message = startup_error(&MINIMAL.replace("127.0.0.1:5432", "127.0.0.1:many"));
     assert!(message.starts_with("DIR/quorate.yml:10:3: `postgresql.listen` must be HOST[,HOST...][:PORT]"), "{message}");
 }
 
 #[test]
-fn half_of_a_credential_is_refused() {
-    let message = refusal(&MINIMAL.replace("restapi:\n", "restapi:\n  authentication: {username: admin}\n"));
+fn rest_username_without_password_is_rejected() {
+    let message = startup_error(&MINIMAL.replace("restapi:\n", "restapi:\n  authentication: {username: admin}\n"));
     assert!(message.contains("`restapi.authentication.password` is not defined"), "{message}");
 }
 
 #[test]
-fn a_required_watchdog_without_a_way_to_it_is_refused() {
-    let message = refusal(&minimal_with("watchdog: {mode: Required, driver: mine}"));
+fn required_watchdog_with_unknown_driver_is_rejected() {
+    let message = startup_error(&minimal_with("watchdog: {mode: Required, driver: mine}"));
     let expected = "quorate.yml:16:28: Configuration requires a watchdog, but watchdog is not supported on this platform.";
     assert!(message.contains(expected), "{message}");
     let _ = Node::with(&minimal_with("watchdog: {mode: automatic, driver: mine}")).settings();
@@ -269,12 +270,12 @@ fn a_required_watchdog_without_a_way_to_it_is_refused() {
 
 /// Must hold: C10-1, C10-2
 #[test]
-fn the_watchdog_of_a_node_is_read_with_its_defaults() {
+fn watchdog_section_is_read_with_defaults() {
     use ha_engine::settings::{WatchdogDriver, WatchdogMode, WatchdogSettings};
 
     let read = |section: &str| Node::with(&minimal_with(section)).settings().effective(&Map::new()).expect("usable").watchdog.clone();
-    for nothing in ["", "watchdog:", "watchdog: {}", "watchdog: {safety_margin: 5}"] {
-        assert_eq!(read(nothing), WatchdogSettings::default(), "{nothing}");
+    for section in ["", "watchdog:", "watchdog: {}", "watchdog: {safety_margin: 5}"] {
+        assert_eq!(read(section), WatchdogSettings::default(), "{section}");
     }
     for (mode, expected) in [
         ("off", WatchdogMode::Off),
@@ -292,14 +293,14 @@ fn the_watchdog_of_a_node_is_read_with_its_defaults() {
 }
 
 #[test]
-fn a_complete_citus_section_is_refused_and_others_are_dropped() {
-    let message = refusal(&minimal_with("citus: {group: 0, database: d}"));
+fn citus_section_is_rejected_only_if_complete() {
+    let message = startup_error(&minimal_with("citus: {group: 0, database: d}"));
     assert!(message.contains("`citus` is not supported by this version"), "{message}");
     let _ = Node::with(&minimal_with("citus: {group: '0'}")).settings();
 }
 
 #[test]
-fn several_hosts_and_a_port_are_what_postgresql_listens_on() {
+fn listen_sets_listen_addresses_and_port() {
     let text = MINIMAL.replace("listen: 127.0.0.1:5432", "listen: '10.0.0.5,127.0.0.1:5433'");
     let postgresql = effective(&text, json!({})).postgresql;
     assert_eq!(postgresql.listen_addresses, "10.0.0.5,127.0.0.1");
@@ -314,7 +315,7 @@ fn several_hosts_and_a_port_are_what_postgresql_listens_on() {
 }
 
 #[test]
-fn a_missing_port_is_postgresqls() {
+fn listen_port_defaults_to_5432() {
     for (listen, hosts, port) in [("'*'", "*", 5432), ("'[::1]:5433'", "::1", 5433), ("db.example", "db.example", 5432)] {
         let text = MINIMAL.replace("listen: 127.0.0.1:5432", &format!("listen: {listen}"));
         let postgresql = effective(&text, json!({})).postgresql;
@@ -324,7 +325,7 @@ fn a_missing_port_is_postgresqls() {
 
 /// Must hold: C7-6
 #[test]
-fn slots_are_switched_off_for_the_whole_cluster_only() {
+fn only_dynamic_configuration_disables_slots() {
     let text = MINIMAL.replace("postgresql:\n", "postgresql:\n  use_slots: false\n");
     assert!(effective(&text, json!({})).postgresql.use_slots);
     assert!(!effective(&text, json!({"postgresql": {"use_slots": "off"}})).postgresql.use_slots);
@@ -333,7 +334,7 @@ fn slots_are_switched_off_for_the_whole_cluster_only() {
 
 /// Must hold: C1-6, C5
 #[test]
-fn local_parameters_beat_dynamic_ones_but_not_the_cluster_wide() {
+fn local_parameters_override_all_but_cluster_wide_ones() {
     let text = MINIMAL.replace("postgresql:\n", "postgresql:\n  parameters: {work_mem: 8MB, max_connections: 300}\n");
     let dynamic = json!({"postgresql": {"parameters": {"work_mem": "4MB", "max_connections": 200, "archive_mode": true, "x.y": null}}});
     let parameters = effective(&text, dynamic).postgresql.parameters;
@@ -342,7 +343,7 @@ fn local_parameters_beat_dynamic_ones_but_not_the_cluster_wide() {
 }
 
 #[test]
-fn an_unusable_document_is_refused_with_its_key() {
+fn invalid_dynamic_configuration_error_names_key() {
     let node = Node::with(MINIMAL);
     let settings = node.settings();
     for (dynamic, key) in [
@@ -356,7 +357,7 @@ fn an_unusable_document_is_refused_with_its_key() {
 }
 
 #[test]
-fn commands_and_methods_are_split_and_typed() {
+fn commands_and_replica_methods_are_parsed() {
     let text = MINIMAL.replace(
         "postgresql:\n",
         "postgresql:\n  create_replica_methods: [wal_g, bare, basebackup]\n  wal_g: {command: \"/bin/wal-g 'a b'\", no_leader: 1, keep_data: 'no', threads: 4}\n  \
@@ -376,22 +377,22 @@ fn commands_and_methods_are_split_and_typed() {
     assert_eq!(parameters.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>(), ["no_leader", "keep_data", "threads"]);
     assert_eq!(bare.program, "bare");
     assert_eq!(postgresql.callbacks["on_start"].arguments, ["x y"]);
-    assert_eq!(postgresql.pre_promote.expect("one").program, "/fence");
+    assert_eq!(postgresql.pre_promote.expect("a command").program, "/fence");
 }
 
-/// It became the line `None`, with which PostgreSQL refuses the whole file.
+/// A null item must not become the line `None`, which makes PostgreSQL reject the whole file.
 #[test]
-fn an_item_without_a_value_is_no_line_of_pg_hba_conf() {
+fn null_pg_hba_items_are_skipped() {
     let lines = "postgresql:\n  pg_hba:\n    - local all all peer\n    -\n    - # host all all all md5\n";
     let pg_hba = effective(&MINIMAL.replace("postgresql:\n", lines), json!({})).postgresql.pg_hba;
     assert_eq!(pg_hba, Some(vec!["local all all peer".to_owned()]));
 }
 
-/// `no_leader` was called `no_master` before Patroni 4, which takes the old name for a parameter of the command.
+/// `no_leader` was called `no_master` before Patroni 4, which treats the old name as a parameter of the command.
 ///
 /// Must hold: C16-1
 #[test]
-fn the_old_name_of_no_leader_is_an_ordinary_parameter() {
+fn legacy_no_master_is_ordinary_parameter() {
     let text =
         MINIMAL.replace("postgresql:\n", "postgresql:\n  create_replica_methods: [wal_e]\n  wal_e: {command: fetch, no_master: 1}\n");
     let methods = effective(&text, json!({})).postgresql.create_replica_methods;
@@ -401,7 +402,7 @@ fn the_old_name_of_no_leader_is_an_ordinary_parameter() {
 
 /// Must hold: C4-2
 #[test]
-fn a_custom_bootstrap_needs_its_command() {
+fn custom_bootstrap_without_command_falls_back_to_initdb() {
     let bootstrap = |more: &str| effective(&minimal_with(more), json!({})).bootstrap.expect("a bootstrap section");
     let custom = bootstrap(
         "bootstrap:\n  method: clone\n  clone: {command: '/clone now', scope: x, jobs: 4, recovery_conf: {restore_command: c}}\n",
@@ -413,26 +414,26 @@ fn a_custom_bootstrap_needs_its_command() {
     assert_eq!(bootstrap("bootstrap: {method: clone}").method, BootstrapMethod::Initdb);
     assert_eq!(bootstrap("bootstrap: {method: clone, clone: {x: 1}}").method, BootstrapMethod::Initdb);
     let scripts = bootstrap("bootstrap: {post_init: /b}");
-    assert_eq!(scripts.post_bootstrap.expect("one").program, "/b");
+    assert_eq!(scripts.post_bootstrap.expect("a command").program, "/b");
     let scripts = bootstrap("bootstrap: {post_init: /b, post_bootstrap: /a}");
-    assert_eq!(scripts.post_bootstrap.expect("one").program, "/a");
+    assert_eq!(scripts.post_bootstrap.expect("a command").program, "/a");
 }
 
 #[test]
-fn without_a_bootstrap_section_no_cluster_is_made() {
+fn missing_bootstrap_section_disables_bootstrap() {
     assert!(effective(MINIMAL, json!({})).bootstrap.is_none());
     assert!(effective(&minimal_with("bootstrap: {}"), json!({})).bootstrap.is_some());
 }
 
 #[test]
-fn tags_are_published_by_their_rules() {
+fn false_tags_are_published_only_with_priority() {
     let tags = |tags: &str| Value::Object(effective(&minimal_with(&format!("tags: {tags}")), json!({})).tags.0);
     assert_eq!(tags("{nofailover: false, clonefrom: false, x: 1.5}"), json!({"x": 1.5}));
     assert_eq!(tags("{nofailover: false, failover_priority: 1}"), json!({"nofailover": false, "failover_priority": 1}));
 }
 
 #[test]
-fn the_lease_guard_may_be_set_locally() {
+fn local_lease_guard_overrides_dynamic_one() {
     use ha_engine::settings::LeaseGuardMode;
     let guard = |local: &str, dynamic: Value| effective(&minimal_with(local), dynamic).global.lease_guard;
     assert_eq!(guard("quorate: {lease_guard: off}", json!({"quorate": {"lease_guard": "on"}})), LeaseGuardMode::Off);
@@ -441,7 +442,7 @@ fn the_lease_guard_may_be_set_locally() {
 
 /// Must hold: C4-3
 #[test]
-fn the_cache_survives_a_restart_and_comes_before_bootstrap() {
+fn cache_survives_restart_and_overrides_bootstrap_dcs() {
     let node = Node::with(&minimal_with("bootstrap: {dcs: {ttl: 40}}"));
     assert_eq!(node.settings().initial_dynamic(), document(json!({"ttl": 40})));
     node.settings().store_dynamic_cache(&document(json!({"ttl": 10, "x": 1}))).expect("writable");
@@ -452,23 +453,23 @@ fn the_cache_survives_a_restart_and_comes_before_bootstrap() {
 
 /// Must hold: C6
 #[test]
-fn what_a_bootstrap_section_says_in_vain_is_found() {
+fn bootstrap_dcs_differences_from_cluster_are_listed() {
     let dcs =
         json!({"ttl": "40", "pause": null, "postgresql": {"use_slots": true, "parameters": {"max_connections": 200, "work_mem": "4MB"}}});
-    let in_vain = |dynamic: Value| bootstrap::without_effect(&document(dcs.clone()), &document(dynamic));
-    assert_eq!(in_vain(dcs.clone()), Vec::<String>::new());
-    let there = json!({"ttl": 40, "loop_wait": 5, "postgresql": {"use_slots": false, "parameters": {"max_connections": 100}}});
-    assert_eq!(in_vain(there), ["postgresql.use_slots", "postgresql.parameters.max_connections", "postgresql.parameters.work_mem"]);
+    let differences = |dynamic: Value| bootstrap::without_effect(&document(dcs.clone()), &document(dynamic));
+    assert_eq!(differences(dcs.clone()), Vec::<String>::new());
+    let stored = json!({"ttl": 40, "loop_wait": 5, "postgresql": {"use_slots": false, "parameters": {"max_connections": 100}}});
+    assert_eq!(differences(stored), ["postgresql.use_slots", "postgresql.parameters.max_connections", "postgresql.parameters.work_mem"]);
 }
 
 #[test]
-fn a_bootstrap_section_that_cannot_be_used_does_not_keep_an_old_cluster_from_starting() {
+fn invalid_bootstrap_dcs_does_not_prevent_startup() {
     let node = Node::with(&minimal_with("bootstrap: {dcs: {ttl: abc}}"));
     assert_eq!(node.settings().initial_dynamic(), Map::new());
 }
 
 #[test]
-fn an_option_of_the_store_is_refused_with_its_place() {
+fn invalid_store_option_error_has_location() {
     let local = Node::with(&MINIMAL.replace("  hosts: 127.0.0.1:2379", "  hosts: 127.0.0.1:many")).load(&[]);
     let error = crate::config::stores::check(&local.store().expect("a section")).expect_err("no port").to_string();
     assert!(error.contains("quorate.yml:7:3: ") && error.contains("etcd3.hosts"), "{error}");
@@ -476,7 +477,7 @@ fn an_option_of_the_store_is_refused_with_its_place() {
 
 /// Must hold: C6-1
 #[test]
-fn hosts_may_be_a_list_or_a_text() {
+fn store_hosts_accept_list_or_string() {
     for hosts in ["'a:1, b'", "[a:1, b]"] {
         let local = Node::with(&MINIMAL.replace("127.0.0.1:2379", hosts)).load(&[]);
         crate::config::stores::check(&local.store().expect("a section")).expect("usable");
@@ -484,7 +485,7 @@ fn hosts_may_be_a_list_or_a_text() {
 }
 
 #[test]
-fn a_cache_that_cannot_be_written_is_an_error_that_names_it() {
+fn cache_write_error_names_file() {
     let node = Node::with(MINIMAL);
     let settings = node.settings();
     fs::remove_dir(node.data_dir()).expect("empty");
@@ -493,13 +494,13 @@ fn a_cache_that_cannot_be_written_is_an_error_that_names_it() {
 }
 
 #[test]
-fn a_reload_says_whether_something_changed_and_keeps_the_old_file_if_the_new_one_is_broken() {
+fn reload_reports_changes_and_keeps_old_settings_on_error() {
     let node = Node::with(MINIMAL);
     let settings = node.settings();
     assert!(!settings.reload_local().expect("readable"), "nothing changed");
     node.write("quorate.yml", &minimal_with("tags: {x: 1}"));
     assert!(settings.reload_local().expect("readable"));
-    assert_eq!(settings.local().tree().get("tags"), None, "nobody has taken it");
+    assert_eq!(settings.local().tree().get("tags"), None, "the reload is not applied before `take_local`");
     settings.take_local(&Map::new()).expect("usable");
     assert_eq!(settings.local().tree()["tags"], json!({"x": 1}));
     for broken in ["scope: [", "", "scope: x\n", &minimal_with("log: {level: loud}")] {
@@ -508,32 +509,32 @@ fn a_reload_says_whether_something_changed_and_keeps_the_old_file_if_the_new_one
         assert!(error.contains("quorate.yml"), "{error}");
         assert_eq!(settings.local().tree()["tags"], json!({"x": 1}));
     }
-    fs::remove_file(node.file()).expect("there");
-    assert!(settings.reload_local().is_err(), "a vanished file is not an empty one");
+    fs::remove_file(node.file()).expect("the file exists");
+    assert!(settings.reload_local().is_err(), "a deleted file is an error, not an empty configuration");
 }
 
-/// With the new directory, in which there is nothing yet, the leader stopped its server and gave the lock back.
+/// If a reload applied the new, still empty data directory, the leader would stop its server and release the lock.
 #[test]
-fn a_reload_leaves_the_agent_its_name_its_cluster_and_its_data_directory() {
+fn reload_keeps_name_scope_and_data_directory() {
     let node = Node::with(MINIMAL);
     let settings = node.settings();
     let before = settings.effective(&Map::new()).expect("usable");
     let moved = MINIMAL.replace("name: n1", "name: n2").replace("scope: demo", "scope: other");
     let moved = moved.replace("data_dir: {DATA}\n", "data_dir: {DATA}/new\n  config_dir: {DIR}\n");
     node.write("quorate.yml", &moved);
-    assert!(!settings.reload_local().expect("readable"), "all of it waits for a start");
+    assert!(!settings.reload_local().expect("readable"), "every change needs a restart");
     node.write("quorate.yml", &format!("{moved}\ntags: {{x: 1}}\n"));
     assert!(settings.reload_local().expect("readable"));
     let after = settings.take_local(&Map::new()).expect("usable");
     assert_eq!((&after.name, &after.scope), (&before.name, &before.scope));
     assert_eq!((&after.postgresql.data_dir, &after.postgresql.config_dir), (&node.data_dir(), &node.data_dir()));
     assert_eq!(after.tags.0.get("x"), Some(&json!(1)));
-    // Whoever starts with this file gets what it says.
+    // A restarted agent uses the new values.
     assert_eq!(node.settings().effective(&Map::new()).expect("usable").postgresql.data_dir, node.data_dir().join("new"));
 }
 
 #[test]
-fn a_reload_keeps_the_environment_of_the_start() {
+fn reload_keeps_startup_environment() {
     let node = Node::with(MINIMAL);
     let settings = AgentSettings::new(node.load(&[("POSTGRESQL_LISTEN", "0.0.0.0:6000")])).expect("usable");
     node.write("quorate.yml", &minimal_with("tags: {x: 1}"));
@@ -543,7 +544,7 @@ fn a_reload_keeps_the_environment_of_the_start() {
 
 /// Must hold: C9-2
 #[test]
-fn the_rest_api_is_read_with_its_fallbacks() {
+fn restapi_is_read_and_supplies_ctl_defaults() {
     let text = MINIMAL.replace(
         "restapi:\n",
         "restapi:\n  certfile: /c.pem\n  keyfile: /k.pem\n  cafile: /ca.pem\n  verify_client: Required\n  connect_address: '[::1]:8008'\n  \
@@ -556,7 +557,7 @@ fn the_rest_api_is_read_with_its_fallbacks() {
     assert_eq!(rest.verify_client, VerifyClient::Required);
     assert_eq!(rest.extra_headers, [("X-B".to_owned(), "b".to_owned()), ("X-A".to_owned(), "2".to_owned())]);
     let ctl = local.ctl().expect("usable");
-    assert_eq!(ctl.authentication.as_ref().expect("that of the REST API").password.expose(), "0815");
+    assert_eq!(ctl.authentication.as_ref().expect("the REST API credentials").password.expose(), "0815");
     assert_eq!(ctl.cacert, Some(PathBuf::from("/ca.pem")));
     assert_eq!(ctl.certfile, None);
     assert!(!format!("{rest:?}{ctl:?}{local:?}").contains("0815"), "no secret in debug output");
@@ -564,7 +565,7 @@ fn the_rest_api_is_read_with_its_fallbacks() {
 
 /// Must hold: C8-3
 #[test]
-fn headers_for_tls_need_tls() {
+fn https_headers_are_ignored_without_tls() {
     let text = MINIMAL.replace("restapi:\n", "restapi:\n  certfile: ''\n  https_extra_headers: {X-A: 2}\n  verify_client: sometimes\n");
     let (rest, warnings) = Node::with(&text).load(&[]).rest_api().expect("usable");
     assert!(rest.extra_headers.is_empty() && rest.tls.is_none());
@@ -575,7 +576,7 @@ fn headers_for_tls_need_tls() {
 }
 
 #[test]
-fn the_first_store_in_the_alphabet_is_used() {
+fn alphabetically_first_store_is_used() {
     let local = Node::with(&minimal_with("consul: {host: h}")).load(&[]);
     let store = local.store().expect("a store");
     assert_eq!((store.section, store.ignored.as_slice()), ("consul", ["etcd3"].as_slice()));
@@ -583,7 +584,7 @@ fn the_first_store_in_the_alphabet_is_used() {
 }
 
 #[test]
-fn logging_is_read_with_its_old_words() {
+fn log_section_accepts_legacy_and_numeric_levels() {
     use crate::config::{LogFormat, LogLevel};
     let (log, _) =
         Node::with(&minimal_with("log: {level: WARN, mode: 0640, dir: /x, loggers: {patroni.ha: DEBUG}}")).load(&[]).log().expect("usable");
@@ -630,7 +631,7 @@ fn settings_made_in_code_survive_every_reload() {
         settings.take_local(&Map::new()).expect("usable");
         let local = settings.local();
         assert!(local.rest_api().expect("usable").0.authentication.is_some());
-        assert_eq!(local.tree()["restapi"]["listen"], format!("127.0.0.1:{port}"), "the file still decides the other keys");
+        assert_eq!(local.tree()["restapi"]["listen"], format!("127.0.0.1:{port}"), "the other keys still come from the file");
         assert_eq!((&local.tree()["tags"], &local.tree()["log"]), (&json!({"clonefrom": true}), &json!({"level": "DEBUG"})));
     }
 }

@@ -1,8 +1,8 @@
-//! Addresses as configured: `host:port`, lists of hosts, IPv6.
+//! Parses configured addresses: `host:port`, lists of hosts, and IPv6.
 
 use ha_engine::postgres::value;
 
-/// A port is not a number, or there is none.
+/// An address has a missing or invalid port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotAnAddress {
     /// There is no port and no default.
@@ -13,11 +13,12 @@ pub enum NotAnAddress {
     BadPort,
 }
 
-/// Splits at the last colon. If the rest still contains one it is a list of IPv6 addresses, which lose their brackets.
+/// Splits `text` into host and port at the last colon. If the host part still contains a colon, it is a list with IPv6 addresses, and their
+/// brackets are removed.
 ///
 /// # Errors
 ///
-/// The port is missing, with no default, or not a port.
+/// The port is invalid, or is missing and there is no default.
 pub fn split_host_port(text: &str, default: Option<u16>) -> Result<(String, u16), NotAnAddress> {
     let has_port = text.rsplit_once(':').is_some_and(|(_, port)| !port.trim_end().ends_with(']'));
     if !has_port && default.is_none() {
@@ -26,7 +27,7 @@ pub fn split_host_port(text: &str, default: Option<u16>) -> Result<(String, u16)
     value::split_host_port(text, default.unwrap_or_default()).map_err(|_| NotAnAddress::BadPort)
 }
 
-/// `scheme://host:port/path`, with brackets around IPv6. `authority` may have no port.
+/// Returns `scheme://host:port/path`, with brackets around an IPv6 address. The port in `authority` is optional.
 pub fn url(scheme: &str, authority: &str, path: &str) -> String {
     let (host, port) = match split_host_port(authority, None) {
         Ok((host, port)) => (host, format!(":{port}")),
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_colon_separates_the_port() {
+    fn last_colon_separates_host_from_port() {
         for (text, host, port) in [
             ("127.0.0.1", "127.0.0.1", 5432),
             ("127.0.0.1:5400", "127.0.0.1", 5400),
@@ -62,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_put_ipv6_into_brackets() {
+    fn urls_enclose_ipv6_in_brackets() {
         assert_eq!(url("http", "10.0.0.1:8008", "patroni"), "http://10.0.0.1:8008/patroni");
         assert_eq!(url("https", "[::1]:8008", "patroni"), "https://[::1]:8008/patroni");
         assert_eq!(url("postgres", "db", "postgres"), "postgres://db/postgres");

@@ -1,5 +1,5 @@
-//! The settings of PostgreSQL that follow from `quorate.backup`. They count as the node's own, so that a copy of the cluster does not
-//! inherit them.
+//! The PostgreSQL settings that `quorate.backup` implies. They count as local settings, so that a copy of the cluster does not inherit
+//! them.
 
 use std::path::Path;
 
@@ -10,10 +10,11 @@ use serde_json::{Map, Value, json};
 /// The subcommand of this program that runs pgBackRest for PostgreSQL. pgBackRest requires its name in `archive_command`.
 pub(crate) const WRAPPER: &str = "pgbackrest";
 
-/// The loss of every host costs about this much.
+/// The default `archive_timeout`. If every host is lost, the archive lacks the commits of about this period.
 const ARCHIVE_TIMEOUT: &str = "60s";
 
-/// Adds the settings to the `local` configuration, except those that it has. `program` is this one, if it has the [`WRAPPER`].
+/// Adds the archiving settings that the `local` configuration does not set itself. `program` is the path of this executable, if it has the
+/// [`WRAPPER`] subcommand.
 pub(in crate::config) fn add(
     local: &mut Map<String, Value>,
     dynamic: &Map<String, Value>,
@@ -23,18 +24,18 @@ pub(in crate::config) fn add(
     let Some(Value::Object(postgresql)) = local.get_mut("postgresql") else { return };
     let Some(data_dir) = postgresql.get("data_dir").and_then(Value::as_str).and_then(|path| std::path::absolute(path).ok()) else { return };
     // PostgreSQL expands percent signs.
-    let word = |word: &str| quote(word).replace('%', "%%");
-    let options = Vec::from_iter(repository.arguments(&repository.file(&data_dir)).iter().map(|argument| word(argument))).join(" ");
+    let escape = |word: &str| quote(word).replace('%', "%%");
+    let options = Vec::from_iter(repository.arguments(&repository.file(&data_dir)).iter().map(|argument| escape(argument))).join(" ");
     let command = |action: &str| match program {
-        Some(program) => format!("{} {WRAPPER} {action} {options}", word(&program.to_string_lossy())),
+        Some(program) => format!("{} {WRAPPER} {action} {options}", escape(&program.to_string_lossy())),
         None => format!("pgbackrest {options} {action}"),
     };
 
     set_default(postgresql, "parameters", "archive_mode", "on");
     set_default(postgresql, "parameters", "archive_command", &command("archive-push \"%p\""));
     set_default(postgresql, "recovery_conf", "restore_command", &command("archive-get %f \"%p\""));
-    let of_cluster = dynamic.get("postgresql").and_then(|section| section.get("parameters")?.as_object());
-    if !of_cluster.is_some_and(|parameters| has(parameters, "archive_timeout")) {
+    let dynamic_parameters = dynamic.get("postgresql").and_then(|section| section.get("parameters")?.as_object());
+    if !dynamic_parameters.is_some_and(|parameters| has(parameters, "archive_timeout")) {
         set_default(postgresql, "parameters", "archive_timeout", ARCHIVE_TIMEOUT);
     }
 }
@@ -64,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_stay_text_in_the_commands() {
+    fn archive_commands_escape_paths() {
         let local = json!({"data_dir": "/100% pg/data"});
         let options = "'--config=/100%% pg/data.pgbackrest/pgbackrest.conf' --stanza=main";
         let wrapped = postgresql(&local, &json!({}), Some("/usr/bin/quorate"));
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn own_settings_win() {
+    fn configured_settings_override_archiving_defaults() {
         let local = json!({"data_dir": "/pg/data", "parameters": {"Archive_Command": "own"}});
         let dynamic = json!({"postgresql": {"parameters": {"archive_timeout": "5min", "archive_mode": "off"}}});
         assert_eq!(postgresql(&local, &dynamic, None)["parameters"], json!({"Archive_Command": "own", "archive_mode": "on"}));

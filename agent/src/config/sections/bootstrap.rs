@@ -8,7 +8,7 @@ use crate::config::error::KeyError;
 use crate::config::section::Section;
 use crate::config::tree::{deep_equal, join};
 
-/// Reads the section `bootstrap` of `root`. `None` without one: such a node never initialises a cluster.
+/// Reads the `bootstrap` section of `root`. Returns `None` if it is missing: such a node never initialises a cluster.
 pub(crate) fn read(root: &Section<'_>) -> Result<Option<BootstrapSettings>, KeyError> {
     if !root.map().contains_key("bootstrap") {
         return Ok(None);
@@ -24,31 +24,31 @@ pub(crate) fn read(root: &Section<'_>) -> Result<Option<BootstrapSettings>, KeyE
         initdb: section.get("initdb").cloned().unwrap_or(Value::Null),
         pg_hba: section.texts("pg_hba")?.unwrap_or_default(),
         post_bootstrap,
-        // Patroni 4 ignores them, so they must not prevent an existing cluster from starting.
+        // Patroni 4 ignores `users`, so an error in them must not prevent an existing cluster from starting.
         users: users(&section).unwrap_or_default(),
     }))
 }
 
-/// The paths and values in `bootstrap.dcs` that differ from the cluster's configuration.
+/// Returns the paths of the `bootstrap.dcs` settings that differ from the cluster's configuration.
 pub(crate) fn without_effect(dcs: &Map<String, Value>, dynamic: &Map<String, Value>) -> Vec<String> {
     let mut found = Vec::new();
     collect_differences("", dcs, dynamic, &mut found);
     found
 }
 
-fn collect_differences(path: &str, wanted: &Map<String, Value>, there: &Map<String, Value>, found: &mut Vec<String>) {
+fn collect_differences(path: &str, wanted: &Map<String, Value>, stored: &Map<String, Value>, found: &mut Vec<String>) {
     for (key, wanted) in wanted {
         let path = join(path, key);
-        match (wanted, there.get(key)) {
+        match (wanted, stored.get(key)) {
             (Value::Null, None) => {}
-            (Value::Object(wanted), Some(Value::Object(there))) => collect_differences(&path, wanted, there, found),
-            (wanted, Some(there)) if deep_equal(wanted, there) => {}
+            (Value::Object(wanted), Some(Value::Object(stored))) => collect_differences(&path, wanted, stored, found),
+            (wanted, Some(stored)) if deep_equal(wanted, stored) => {}
             _ => found.push(path),
         }
     }
 }
 
-/// `quorate.bootstrap_superuser`. It is not in `bootstrap`, because a recovery from a backup needs it too.
+/// Reads `quorate.bootstrap_superuser`. The key is not under `bootstrap`, because recovery from a backup needs it too.
 pub(crate) fn superuser(root: &Section<'_>) -> Result<Option<Credentials>, KeyError> {
     let Some(quorate) = root.section("quorate")? else { return Ok(None) };
     let Some(user) = quorate.section("bootstrap_superuser")? else { return Ok(None) };
@@ -61,7 +61,7 @@ pub(crate) fn check_users(root: &Section<'_>) -> Result<(), KeyError> {
     root.section("bootstrap").ok().flatten().map_or(Ok(()), |section| users(&section).map(drop))
 }
 
-/// Users in the format of Patroni 3 and earlier: `admin: {password: ..., options: [createdb]}`.
+/// Reads the users in the format of Patroni 3 and earlier: `admin: {password: ..., options: [createdb]}`.
 fn users(section: &Section<'_>) -> Result<Vec<BootstrapUser>, KeyError> {
     let Some(users) = section.section("users")? else { return Ok(Vec::new()) };
     let user = |name: &String| {
@@ -76,7 +76,7 @@ fn users(section: &Section<'_>) -> Result<Vec<BootstrapUser>, KeyError> {
     users.map().keys().map(user).collect()
 }
 
-/// A method without a section, or whose section has no command, means `initdb`.
+/// Reads the bootstrap method. A method without a section, or whose section has no command, falls back to `initdb`.
 fn method(section: &Section<'_>) -> Result<BootstrapMethod, KeyError> {
     let Some(name) = section.text("method")?.filter(|name| name != "initdb") else {
         return Ok(BootstrapMethod::Initdb);
@@ -85,11 +85,11 @@ fn method(section: &Section<'_>) -> Result<BootstrapMethod, KeyError> {
         return Ok(BootstrapMethod::Initdb);
     };
     let Some(command) = options.command("command")? else { return Ok(BootstrapMethod::Initdb) };
-    let own = ["command", "no_params", "keep_existing_recovery_conf", "recovery_conf", "scope", "datadir"];
+    let reserved_keys = ["command", "no_params", "keep_existing_recovery_conf", "recovery_conf", "scope", "datadir"];
     let parameters = options
         .map()
         .iter()
-        .filter(|(key, _)| !own.contains(&key.as_str()))
+        .filter(|(key, _)| !reserved_keys.contains(&key.as_str()))
         .map(|(key, value)| (key.clone(), values::text(value)))
         .collect();
     Ok(BootstrapMethod::Custom {

@@ -11,15 +11,15 @@ use crate::config::section::Section;
 /// The parsed `ctl` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CtlSettings {
-    /// Credentials; those of the REST API by default.
+    /// The credentials to send. The default is those of the REST API.
     pub authentication: Option<BasicAuth>,
-    /// Whether server certificates are not verified. Without a `cacert` the agent behaves as if it were true.
+    /// Whether to skip the verification of server certificates. Without a `cacert`, the agent always skips it.
     pub insecure: bool,
     /// The CA of server certificates; `restapi.cafile` by default.
     pub cacert: Option<PathBuf>,
     /// The client certificate.
     pub certfile: Option<PathBuf>,
-    /// Its key, if it is not in `certfile`.
+    /// The private key of the client certificate, if it is not in `certfile`.
     pub keyfile: Option<PathBuf>,
     /// The key's passphrase.
     pub keyfile_password: Option<Secret>,

@@ -19,9 +19,9 @@ pub enum LogLevel {
     Debug,
     /// Normal operation.
     Info,
-    /// What may need attention.
+    /// A condition that may need attention.
     Warning,
-    /// What needs attention.
+    /// A failure that needs attention.
     Error,
     /// A fatal error.
     Critical,
@@ -40,13 +40,13 @@ impl LogLevel {
         })
     }
 
-    /// The level for `number`. A number between two levels rounds up.
+    /// Returns the level for `number`. A number between two levels rounds up.
     pub fn of_number(number: i64) -> Self {
         let below = [Self::Debug, Self::Info, Self::Warning, Self::Error];
         below.into_iter().find(|level| number <= i64::from(level.number())).unwrap_or(Self::Critical)
     }
 
-    /// The name as printed.
+    /// Returns the name that is printed for this level.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Debug => "DEBUG",
@@ -57,7 +57,7 @@ impl LogLevel {
         }
     }
 
-    /// The number that goes with the name.
+    /// Returns the numeric value of this level.
     pub const fn number(self) -> u8 {
         match self {
             Self::Debug => 10,
@@ -72,18 +72,18 @@ impl LogLevel {
 /// One field of a JSON record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogField {
-    /// Where the value comes from: `asctime`, `levelname`, `message`, …
+    /// The record attribute that supplies the value, such as `asctime`, `levelname` or `message`.
     pub source: String,
-    /// The key it is printed under.
+    /// The JSON key of the field.
     pub key: String,
 }
 
 /// The record format.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogFormat {
-    /// One line, from a text with `%(name)s` placeholders.
+    /// One line per record, from a format string with `%(name)s` placeholders.
     Plain(String),
-    /// One JSON object.
+    /// One JSON object per record.
     Json {
         /// The fields in order.
         fields: Vec<LogField>,
@@ -92,16 +92,16 @@ pub enum LogFormat {
     },
 }
 
-/// Where a log file goes, and when it is rotated.
+/// The location and rotation settings of the log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogFile {
     /// The directory.
     pub dir: PathBuf,
     /// The mode of the file; `0666` less the umask if absent.
     pub mode: Option<u32>,
-    /// The file is rotated before it would become larger; 0 means never.
+    /// The size limit in bytes. The file is rotated before it would exceed it. 0 disables rotation.
     pub file_size: u64,
-    /// How many rotated files are kept.
+    /// The number of rotated files to keep.
     pub file_num: usize,
 }
 
@@ -118,11 +118,11 @@ pub struct LogSettings {
     pub loggers: BTreeMap<String, LogLevel>,
     /// Whether details of errors are shown only at DEBUG.
     pub details_at_debug: bool,
-    /// How many records may wait to be written; 0 means that there is no limit.
+    /// The maximum number of records that wait to be written. 0 means no limit.
     pub max_queue_size: usize,
-    /// The file; stderr if absent.
+    /// The log file. Without one, records go to stderr.
     pub file: Option<LogFile>,
-    /// Whether a routine line that repeats itself is printed once.
+    /// Whether a repeated heartbeat message is logged only once.
     pub deduplicate_heartbeat_logs: bool,
 }
 
@@ -150,7 +150,7 @@ impl LogSettings {
             None => None,
             Some(Value::String(text)) => Some(text.clone()).filter(|text| !text.is_empty()),
             Some(other) => {
-                warnings.push(format!("Expected log dateformat to be a string, but got \"{}\"", kind(other)));
+                warnings.push(format!("Expected log dateformat to be a string, but got \"{}\"", python_type_name(other)));
                 None
             }
         };
@@ -163,7 +163,10 @@ impl LogSettings {
                 None => DEFAULT_FORMAT.to_owned(),
                 Some(Value::String(text)) => text.clone(),
                 Some(other) => {
-                    warnings.push(format!("Expected log format to be a string when log type is plain, but got \"{}\"", kind(other)));
+                    warnings.push(format!(
+                        "Expected log format to be a string when log type is plain, but got \"{}\"",
+                        python_type_name(other)
+                    ));
                     DEFAULT_FORMAT.to_owned()
                 }
             }),
@@ -199,7 +202,7 @@ impl LogSettings {
     }
 }
 
-/// The file mode, if it is a number. YAML 1.1 reads `0o640` as a string.
+/// Returns the file mode, if it is a number. YAML 1.1 reads `0o640` as a string.
 fn mode(value: Option<&Value>, warnings: &mut Vec<String>) -> Option<u32> {
     let value = value?;
     let mode = values::int(value, None);
@@ -227,7 +230,7 @@ fn level(section: &Section<'_>, key: &str) -> Result<Option<LogLevel>, KeyError>
     })
 }
 
-/// The fields of a JSON record: a text's placeholders, or a list of names and renamings.
+/// Returns the fields of a JSON record. `format` is a string with placeholders, or a list of names and `name: key` mappings.
 fn json_fields(format: Option<&Value>, warnings: &mut Vec<String>) -> Vec<LogField> {
     let plain = |name: &str| LogField { source: name.to_owned(), key: name.to_owned() };
     let default = || placeholders(DEFAULT_FORMAT).map(plain).collect();
@@ -245,31 +248,33 @@ fn json_fields(format: Option<&Value>, warnings: &mut Vec<String>) -> Vec<LogFie
                                 Value::String(key) => {
                                     fields.push(LogField { source: source.clone(), key: key.clone() });
                                 }
-                                other => warnings.push(format!("Expected renamed log field to be a string, but got \"{}\"", kind(other))),
+                                other => warnings
+                                    .push(format!("Expected renamed log field to be a string, but got \"{}\"", python_type_name(other))),
                             }
                         }
                     }
-                    other => {
-                        warnings.push(format!("Expected each item of log format to be a string or dictionary, but got \"{}\"", kind(other)))
-                    }
+                    other => warnings.push(format!(
+                        "Expected each item of log format to be a string or dictionary, but got \"{}\"",
+                        python_type_name(other)
+                    )),
                 }
             }
             fields
         }
         Some(other) => {
-            warnings.push(format!("Expected log format to be a string or a list, but got \"{}\"", kind(other)));
+            warnings.push(format!("Expected log format to be a string or a list, but got \"{}\"", python_type_name(other)));
             return default();
         }
     };
     if fields.is_empty() { default() } else { fields }
 }
 
-/// The names in `%(name)s`, in order.
+/// Returns the names of the `%(name)s` placeholders in `text`, in order.
 pub(crate) fn placeholders(text: &str) -> impl Iterator<Item = &str> {
     text.split("%(").skip(1).filter_map(|rest| rest.split_once(')').map(|(name, _)| name))
 }
 
-fn kind(value: &Value) -> &'static str {
+fn python_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "NoneType",
         Value::Bool(_) => "bool",
@@ -281,7 +286,7 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// The log level of `quoratectl`, from the last of its variables that is set.
+/// Returns the log level of `quoratectl`. `PATRONI_LOG_LEVEL` takes precedence, then `PATRONI_LOGLEVEL`, then `LOGLEVEL`.
 pub fn control_tool_level(variables: impl Fn(&str) -> Option<String>) -> LogLevel {
     ["LOGLEVEL", "PATRONI_LOGLEVEL", "PATRONI_LOG_LEVEL"]
         .into_iter()

@@ -1,4 +1,4 @@
-//! The keys of `quorate` that name the repository and the programs of a major upgrade, a backup and a restore.
+//! The `quorate` keys that configure the backup repository and the programs for major upgrades, backups and restores.
 
 use dcs_core::model::Timeline;
 use ha_engine::operation::{RecoveryTarget, Request};
@@ -8,7 +8,7 @@ use super::repository::{self, Variables};
 use crate::config::error::KeyError;
 use crate::config::section::Section;
 
-/// The dynamic configuration cannot set these, because the REST API writes it.
+/// The keys that only the local configuration can set, because the dynamic configuration is writable through the REST API.
 pub(crate) const KEYS: [&str; 6] = ["bin_dirs", "upgrade_hook", "restore_method", "backup_command", "backup", "recovery"];
 
 pub(crate) fn read(root: &Section<'_>) -> Result<OperationSettings, KeyError> {
@@ -76,7 +76,7 @@ fn recovery(section: &Section<'_>, scope: Option<&str>) -> Result<RecoverySettin
     Ok(settings)
 }
 
-/// `time` in UTC, or the message for an invalid one.
+/// Converts `time` to UTC. The error is the message for an invalid time.
 pub(crate) fn time_target(time: String) -> Result<String, String> {
     match Request::restore(RecoveryTarget::Time(time)).normalized()? {
         Request::Restore { target: RecoveryTarget::Time(time), .. } => Ok(time),
@@ -84,21 +84,21 @@ pub(crate) fn time_target(time: String) -> Result<String, String> {
     }
 }
 
-/// The command at `key`, whose whole path is `name`.
+/// Reads and validates the restore command at `key`. `name` is the key's full path, for errors.
 fn restore_method(section: &Section<'_>, key: &str, name: &str) -> Result<Option<CommandLine>, KeyError> {
     let method = section.command(key)?;
-    match method.as_ref().and_then(mistake) {
+    match method.as_ref().and_then(restore_method_problem) {
         Some((problem, hint)) => Err(section.error(key, format!("`{name}` {problem}"), Some(hint.to_owned()))),
         None => Ok(method),
     }
 }
 
-fn mistake(method: &CommandLine) -> Option<(&'static str, &'static str)> {
-    let with = |placeholder: &'static str| method.arguments.iter().filter(move |argument| argument.contains(placeholder));
-    if with("{datadir}").next().is_none() {
+fn restore_method_problem(method: &CommandLine) -> Option<(&'static str, &'static str)> {
+    let arguments_with = |placeholder: &'static str| method.arguments.iter().filter(move |argument| argument.contains(placeholder));
+    if arguments_with("{datadir}").next().is_none() {
         return Some(("lacks `{datadir}`, and would restore over the live data", "add an option such as `--pg1-path={datadir}`"));
     }
-    let is_in_script = with("{target}").any(|argument| argument.contains(char::is_whitespace));
+    let is_in_script = arguments_with("{target}").any(|argument| argument.contains(char::is_whitespace));
     is_in_script.then_some((
         "has `{target}` inside a script, which could run it as code",
         "pass it as an argument: `sh -c '... \"$1\"' sh {target}`",
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn unsafe_or_malformed_settings_are_refused() {
-        for (key, value, refusal) in [
+        for (key, value, expected_error) in [
             ("bin_dirs", json!({"18": "/opt/18/bin"}), None),
             ("bin_dirs", json!({"18.1": "/opt/18/bin"}), Some("major versions")),
             ("bin_dirs", json!({"18": "bin"}), Some("absolute paths")),
@@ -130,9 +130,9 @@ mod tests {
             ("recovery", json!({"method": "tool"}), Some("lacks `{datadir}`")),
             ("recovery", json!({"target_time": "2026-12-18 15:04:05+01"}), Some("quorate.recovery.method")),
         ] {
-            match (LocalConfig::empty().with_setting(&["quorate", key], value.clone()).operations(), refusal) {
+            match (LocalConfig::empty().with_setting(&["quorate", key], value.clone()).operations(), expected_error) {
                 (Err(error), Some(text)) => assert!(error.to_string().contains(text), "{error}"),
-                (outcome, _) => assert_eq!(outcome.is_ok(), refusal.is_none(), "{value}"),
+                (outcome, _) => assert_eq!(outcome.is_ok(), expected_error.is_none(), "{value}"),
             }
         }
     }

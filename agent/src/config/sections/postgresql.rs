@@ -69,7 +69,7 @@ pub(crate) const KEYS_BY_ROLE: [&str; 9] = [
     "pg_ident_standby_leader",
 ];
 
-/// Warnings about the parts of the settings by role that have no effect.
+/// Returns warnings about the role-specific settings that have no effect.
 pub(crate) fn ignored_by_role(section: &Map<String, Value>) -> Vec<String> {
     let mut warnings = Vec::new();
     for (key, value) in KEYS_BY_ROLE.into_iter().filter_map(|key| Some((key, section.get(key).filter(|value| !value.is_null())?))) {
@@ -87,9 +87,9 @@ pub(crate) fn ignored_by_role(section: &Map<String, Value>) -> Vec<String> {
     warnings
 }
 
-/// Reads the section `postgresql` of `root`; `scope` becomes the cluster's name.
+/// Reads the `postgresql` section of `root`. `scope` becomes `cluster_name`.
 ///
-/// Members of a standby cluster are built as `standby_cluster` says, whatever the list under `postgresql` is.
+/// A member of a standby cluster uses the replica methods of `standby_cluster`, and ignores the list under `postgresql`.
 pub(crate) fn read(root: &Section<'_>, scope: &str, standby_cluster: Option<&StandbyCluster>) -> Result<PostgresSettings, KeyError> {
     let Some(section) = root.section("postgresql")? else { return Err(root.missing("postgresql")) };
     let listen_text = section.required_text("listen")?;
@@ -177,7 +177,7 @@ fn absolute(section: &Section<'_>, key: &str, path: &Path) -> Result<PathBuf, Ke
     std::path::absolute(path).map_err(|error| section.error(key, format!("cannot make `postgresql.{key}` absolute: {error}"), None))
 }
 
-/// The home directory, as the shell would find it.
+/// Returns the user's home directory, or `/` if there is none.
 fn home() -> PathBuf {
     std::env::home_dir().filter(|home| !home.as_os_str().is_empty()).unwrap_or_else(|| PathBuf::from("/"))
 }
@@ -264,14 +264,14 @@ fn replica_method(section: &Section<'_>, name: String) -> Result<ReplicaMethod, 
     };
     let switch = |key: &str| options.as_ref().is_some_and(|options| options.switch(key));
     let no_params = switch("no_params");
-    let own: &[&str] = if no_params { &["command", "no_params", "no_leader", "keep_data"] } else { &["command"] };
+    let reserved_keys: &[&str] = if no_params { &["command", "no_params", "no_leader", "keep_data"] } else { &["command"] };
     let parameters = options.as_ref().map(|options| options.map().clone()).unwrap_or_default();
     Ok(ReplicaMethod::Custom {
         command,
         no_params,
         no_leader: switch("no_leader"),
         keep_data: switch("keep_data"),
-        parameters: parameters.into_iter().filter(|(key, _)| !own.contains(&key.as_str())).collect(),
+        parameters: parameters.into_iter().filter(|(key, _)| !reserved_keys.contains(&key.as_str())).collect(),
         name,
     })
 }
@@ -284,7 +284,7 @@ mod tests {
     use crate::config::LocalConfig;
 
     #[test]
-    fn pg_hosts_reaches_the_engine_as_a_list() {
+    fn pg_hosts_reaches_engine_as_list() {
         let section = json!({"listen": "127.0.0.1", "data_dir": "/data", "pg_hosts": ["* a.crt a.key"]});
         let local = LocalConfig::empty().with_setting(&["postgresql"], section);
         let settings = read(&local.root(), "demo", None).unwrap();

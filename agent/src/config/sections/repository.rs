@@ -12,15 +12,15 @@ const GLOBAL: &str = "global";
 const CIPHER: &str = "aes-256-cbc";
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// The settings that are one option of pgBackRest each, and apply to S3 alone.
-const OF_S3: [(&str, &str); 4] = [
+/// The S3-only settings that each map to one pgBackRest option.
+const S3_OPTIONS: [(&str, &str); 4] = [
     ("ca_file", "repo1-storage-ca-file"),
     ("access_key_id", "repo1-s3-key"),
     ("secret_access_key", "repo1-s3-key-secret"),
     ("session_token", "repo1-s3-token"),
 ];
 
-/// What the agent's environment, which pgBackRest inherits, offers for S3.
+/// The kinds of S3 credentials in the agent's environment, which pgBackRest inherits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Variables {
     has_key: bool,
@@ -34,7 +34,7 @@ impl Variables {
     }
 }
 
-/// Reads the `section` with the dotted `name`. The stanza is the `scope` unless the section names another.
+/// Reads the repository in `section`, whose dotted path is `name`. The stanza defaults to `scope`.
 pub(super) fn read(section: &Section<'_>, name: &str, scope: Option<&str>, variables: Variables) -> Result<Repository, KeyError> {
     let stanza = section.text("stanza")?.or(scope.map(str::to_owned)).ok_or_else(|| section.missing("stanza"))?;
     if stanza.contains(|letter: char| letter.is_control() || "/[]:=#".contains(letter)) {
@@ -56,7 +56,7 @@ pub(super) fn read(section: &Section<'_>, name: &str, scope: Option<&str>, varia
         reader.set("encryption_key", "repo1-cipher-type", CIPHER)?;
         reader.set("encryption_key", "repo1-cipher-pass", &key)?;
     }
-    reader.add_own_options()?;
+    reader.add_user_options()?;
 
     let has_credentials = variables.has_key || ["repo1-s3-key", "repo1-s3-key-type"].iter().any(|key| reader.repository.mentions(key));
     if bucket.is_some() && !has_credentials {
@@ -76,7 +76,7 @@ impl Reader<'_> {
         self.section.error(key, format!("`{}.{key}`: {problem}", self.name), Some(hint.to_owned()))
     }
 
-    /// Sets the `option` that the setting `key` stands for.
+    /// Sets the global pgBackRest `option`. An error names the setting `key`.
     fn set(&mut self, key: &str, option: &str, value: &str) -> Result<(), KeyError> {
         self.set_in(key, GLOBAL, option, &[value.to_owned()])
     }
@@ -99,8 +99,8 @@ impl Reader<'_> {
         if !location.starts_with('/') {
             return Err(self.error("repository", "it is neither an absolute path nor an S3 URL", "write /DIRECTORY or s3://BUCKET/PATH"));
         }
-        let mut keys_of_s3 = OF_S3.iter().map(|(key, _)| *key).chain(["region", "endpoint"]);
-        if let Some(key) = keys_of_s3.find(|key| self.section.get(key).is_some()) {
+        let mut s3_keys = S3_OPTIONS.iter().map(|(key, _)| *key).chain(["region", "endpoint"]);
+        if let Some(key) = s3_keys.find(|key| self.section.get(key).is_some()) {
             return Err(self.error(key, "it applies to S3, but the repository is a directory", "remove the setting"));
         }
         self.set("repository", "repo1-path", &normalized(location))
@@ -114,7 +114,7 @@ impl Reader<'_> {
         }
         let region = self.section.text("region")?.unwrap_or(DEFAULT_REGION.to_owned());
         let endpoint = self.section.text("endpoint")?;
-        // Amazon's certificates do not cover a bucket with dots as a part of the host name.
+        // Amazon's certificates do not cover host names that contain a bucket name with dots.
         if endpoint.is_some() || bucket.contains('.') {
             self.set("repository", "repo1-s3-uri-style", "path")?;
         }
@@ -125,7 +125,7 @@ impl Reader<'_> {
         self.set("repository", "repo1-type", "s3")?;
         self.set("repository", "repo1-s3-bucket", bucket)?;
         self.set("repository", "repo1-path", &normalized(path))?;
-        for (key, option) in OF_S3 {
+        for (key, option) in S3_OPTIONS {
             if let Some(value) = self.section.text(key)? {
                 self.set(key, option, &value)?;
             }
@@ -137,8 +137,9 @@ impl Reader<'_> {
         }
     }
 
-    /// A mapping below `options` is a section, and any other value is an option of `[global]`. The sections win.
-    fn add_own_options(&mut self) -> Result<(), KeyError> {
+    /// Adds the user's `options`. A mapping under that key is a pgBackRest section, and any other value is an option of `[global]`.
+    /// Sections take precedence.
+    fn add_user_options(&mut self) -> Result<(), KeyError> {
         let Some(options) = self.section.section("options")? else { return Ok(()) };
         let global = options.map().iter().filter(|(_, value)| !value.is_object()).map(|option| (GLOBAL, option));
         let sections = options.map().iter().filter_map(|(section, value)| Some((section.as_str(), value.as_object()?)));
@@ -153,7 +154,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The user would keep `encryption_key` for a recovery, while another key or none encrypts the backups.
+    /// Rejects an option that overrides `encryption_key`. Otherwise the user would keep that key for recovery, while the backups use
+    /// another key or none.
     fn ensure_same_encryption(&self, option: &str, values: &[String]) -> Result<(), KeyError> {
         let Some(key) = self.section.text("encryption_key")? else { return Ok(()) };
         let expected = match option {
@@ -169,12 +171,12 @@ impl Reader<'_> {
     }
 }
 
-/// pgBackRest refuses a path with an empty part or a slash at its end.
+/// Removes empty components and a trailing slash from `path`, because pgBackRest rejects them.
 fn normalized(path: &str) -> String {
     format!("/{}", Vec::from_iter(path.split('/').filter(|part| !part.is_empty())).join("/"))
 }
 
-/// The values in pgBackRest's spelling. YAML reads `off` and `no` as booleans.
+/// Converts `value` to pgBackRest's syntax. YAML reads `off` and `no` as booleans.
 fn option_values(option: &str, value: &Value) -> Option<Vec<String>> {
     let text = |value: &Value| match value {
         Value::Bool(false) if option.starts_with("log-level") => Some("off".to_owned()),
@@ -198,7 +200,7 @@ mod tests {
     use super::*;
     use crate::config::LocalConfig;
 
-    /// The lines of the generated file.
+    /// Returns the lines of the generated pgBackRest configuration file.
     fn generated(settings: Value, variables: Variables) -> Result<Vec<String>, String> {
         let local = LocalConfig::empty().with_setting(&["backup"], settings);
         let section = local.root().section("backup").unwrap().unwrap();
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_become_options() {
+    fn settings_map_to_pgbackrest_options() {
         let keys = json!({"repository": "s3://b", "access_key_id": "id", "secret_access_key": "key", "session_token": "token"});
         for (settings, present, absent) in [
             (json!({"repository": "/srv//backup/"}), &["repo1-path=/srv/backup"][..], "repo1-s3"),
@@ -235,8 +237,9 @@ mod tests {
         }
     }
 
+    /// Unless `recreate` is set, only the first backup creates the stanza.
     #[test]
-    fn only_the_first_backup_creates_the_stanza_by_default() {
+    fn stanza_recreation_is_off_by_default() {
         for (settings, may_recreate) in [(json!({"repository": "/b"}), false), (json!({"repository": "/b", "recreate": true}), true)] {
             let local = LocalConfig::empty().with_setting(&["scope"], "main").with_setting(&["quorate", "backup"], settings);
             assert_eq!(local.operations().unwrap().repository.unwrap().may_recreate, may_recreate);
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_decides_the_kind_of_role() {
+    fn environment_selects_s3_key_type() {
         let key_type = |variables| {
             generated(json!({"repository": "s3://b"}), variables).unwrap().into_iter().find(|line| line.starts_with("repo1-s3-key-type"))
         };
@@ -253,8 +256,8 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_refused_without_quoting_secrets() {
-        for (settings, words) in [
+    fn invalid_settings_are_rejected_without_showing_secrets() {
+        for (settings, expected) in [
             (json!({"stanza": "main"}), "backup.repository` is not defined"),
             (json!({"repository": "backup"}), "neither an absolute path"),
             (json!({"repository": "s3://id:hidden@b/p"}), "not a plain S3 URL"),
@@ -267,7 +270,7 @@ mod tests {
             (json!({"repository": "/b", "options": {"global": {"delta": {"a": 1}}}}), "no plain value"),
         ] {
             let error = generated(settings, Variables::default()).unwrap_err();
-            assert!(error.contains(words) && !error.contains("hidden"), "{error}");
+            assert!(error.contains(expected) && !error.contains("hidden"), "{error}");
         }
     }
 }

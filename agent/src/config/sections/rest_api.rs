@@ -20,7 +20,7 @@ pub struct BasicAuth {
     pub password: Secret,
 }
 
-/// Where the REST API listens.
+/// The listen address of the REST API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestListen {
     /// The host as configured, for messages.
@@ -30,7 +30,7 @@ pub struct RestListen {
 }
 
 impl RestListen {
-    /// Whether it means all addresses, IPv6 and IPv4.
+    /// Whether the host is a wildcard for all IPv6 and IPv4 addresses.
     pub fn is_any(&self) -> bool {
         self.host.is_empty() || self.host == "*"
     }
@@ -57,16 +57,16 @@ pub enum VerifyClient {
     /// No certificate is requested.
     #[default]
     None,
-    /// Only for requests that change something.
+    /// A certificate is required only for modifying requests.
     Optional,
-    /// Always.
+    /// A certificate is required for every request.
     Required,
 }
 
 /// The content of the `Server` header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ServerTokens {
-    /// Our own banner.
+    /// Quorate's own banner.
     #[default]
     Original,
     /// `Patroni`.
@@ -78,13 +78,13 @@ pub enum ServerTokens {
 /// The parsed `restapi` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestApiSettings {
-    /// Where it listens.
+    /// The listen address.
     pub listen: RestListen,
-    /// How others reach it, `host:port`; the same as `listen` by default.
+    /// The `host:port` that other members and clients connect to. The default is `listen`.
     pub connect_address: String,
-    /// Credentials required for modifying requests; none if absent.
+    /// The credentials that modifying requests need, if any.
     pub authentication: Option<BasicAuth>,
-    /// TLS; plain HTTP if absent.
+    /// The TLS settings. Without them, the server uses plain HTTP.
     pub tls: Option<RestTls>,
     /// Whether clients must present a certificate.
     pub verify_client: VerifyClient,
@@ -92,7 +92,7 @@ pub struct RestApiSettings {
     pub allowlist: Vec<String>,
     /// Whether cluster members are allowed regardless of `allowlist`.
     pub allowlist_include_members: bool,
-    /// Headers of every response, those for TLS included if TLS is on.
+    /// Extra headers for every response. Includes `https_extra_headers` if TLS is on.
     pub extra_headers: Vec<(String, String)>,
     /// The listen backlog.
     pub request_queue_size: u32,
@@ -103,7 +103,7 @@ pub struct RestApiSettings {
 }
 
 impl RestApiSettings {
-    /// The server's TLS settings; `None` for plain HTTP.
+    /// Returns the server's TLS settings, or `None` for plain HTTP.
     pub(crate) fn to_server_tls(&self) -> Option<ServerTls> {
         let tls = self.tls.as_ref()?;
         Some(ServerTls {
@@ -119,7 +119,7 @@ impl RestApiSettings {
         })
     }
 
-    /// The published URL: `http(s)://HOST:PORT/patroni`.
+    /// Returns the published URL: `http(s)://HOST:PORT/patroni`.
     pub fn api_url(&self) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         url(scheme, &self.connect_address, "patroni")
@@ -192,7 +192,7 @@ impl RestApiSettings {
         Ok((settings, warnings))
     }
 
-    /// The CA for verifying members if `ctl` names none.
+    /// Returns `restapi.cafile`, the CA for verifying members if `ctl` names none.
     pub(crate) fn cafile(root: &Section<'_>) -> Result<Option<PathBuf>, KeyError> {
         root.section("restapi")?.map_or(Ok(None), |section| section.path("cafile"))
     }
@@ -201,9 +201,9 @@ impl RestApiSettings {
 /// How long the REST API waits for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RestTimeouts {
-    /// For the TLS handshake.
+    /// The timeout of the TLS handshake.
     pub(crate) handshake: Duration,
-    /// For the head of a request, and again for its body.
+    /// The timeout for the head of a request, and separately for its body.
     pub(crate) request: Duration,
 }
 
@@ -215,9 +215,9 @@ impl Default for RestTimeouts {
 
 impl RestTimeouts {
     /// The upper bound in seconds, which keeps deadlines from overflowing.
-    const LONGEST: i64 = 86_400;
+    const MAX_SECONDS: i64 = 86_400;
 
-    /// Reads the timeouts from the local configuration. An unreadable one has its default, with a warning.
+    /// Reads the timeouts from the local configuration. An invalid value falls back to its default, with a warning.
     pub(crate) fn read(tree: &Map<String, Value>, warnings: &mut Vec<String>) -> Self {
         let mut read = |key: &str, default: Duration| {
             let configured = tree.get("restapi").and_then(|section| section.get(key));
@@ -226,14 +226,14 @@ impl RestTimeouts {
                 warnings.push(format!("Failed to parse restapi.{key} value \"{}\", using {}", values::text(value), default.as_secs()));
                 return default;
             };
-            Duration::from_secs(seconds.clamp(1, Self::LONGEST).unsigned_abs())
+            Duration::from_secs(seconds.clamp(1, Self::MAX_SECONDS).unsigned_abs())
         };
         let Self { handshake, request } = Self::default();
         Self { handshake: read("handshake_timeout", handshake), request: read("request_timeout", request) }
     }
 }
 
-/// The `authentication` of a section (both keys or neither), or the legacy `auth: USER:PASSWORD`.
+/// Reads a section's `authentication`, which needs both keys, or the legacy `auth: USER:PASSWORD`.
 pub(crate) fn basic_auth(section: &Section<'_>) -> Result<Option<BasicAuth>, KeyError> {
     let Some(authentication) = section.section("authentication")? else {
         let Some(text) = section.text("auth")? else { return Ok(None) };
@@ -247,7 +247,7 @@ pub(crate) fn basic_auth(section: &Section<'_>) -> Result<Option<BasicAuth>, Key
     Ok(Some(BasicAuth { username, password: Secret::new(password) }))
 }
 
-/// Headers for every response; those for TLS replace the others of the same name.
+/// Returns the extra headers for every response. With TLS, an HTTPS header replaces an HTTP header of the same name.
 fn extra_headers(section: &Section<'_>, tls: bool) -> Result<Vec<(String, String)>, KeyError> {
     let mut headers: Vec<(String, String)> = Vec::new();
     for key in ["http_extra_headers", "https_extra_headers"] {
@@ -264,7 +264,7 @@ fn extra_headers(section: &Section<'_>, tls: bool) -> Result<Vec<(String, String
     Ok(headers)
 }
 
-/// At least five; five if it cannot be read.
+/// Returns the configured thread pool size, at least 5. A missing or invalid value yields 5.
 pub(crate) fn pool_size(value: Option<&Value>, key: &str, warnings: &mut Vec<String>) -> usize {
     let Some(value) = value else { return 5 };
     match values::int(value, None) {
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_clamped_and_an_unreadable_one_has_its_default() {
+    fn timeouts_are_clamped_and_invalid_ones_use_default() {
         for (section, expected) in [
             (json!({}), (5, 10, 0)),
             (json!({"handshake_timeout": 3, "request_timeout": "30"}), (3, 30, 0)),

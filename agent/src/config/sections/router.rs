@@ -11,15 +11,15 @@ use crate::config::error::KeyError;
 use crate::config::section::Section;
 use crate::config::spelling::nearest;
 
-/// The console of Debian's PgBouncer.
+/// The admin console address of Debian's PgBouncer package.
 const DEFAULT_CONSOLE: &str = "host=/run/postgresql";
 const MAX_CONSOLES: usize = 64;
-/// PgBouncer's console takes arguments of 63 bytes, including the quotes.
+/// The maximum length of a database name. PgBouncer's console accepts arguments of up to 63 bytes, including the quotes.
 const MAX_NAME: usize = 61;
-/// The options of an entry in every supported PgBouncer.
+/// The database options that every supported PgBouncer version accepts.
 const OPTIONS: &str = "dbname user password auth_user client_encoding datestyle timezone pool_size reserve_pool max_db_connections \
     pool_mode connect_query application_name";
-/// Those that versions 1.19 to 1.26 have added.
+/// The database options that PgBouncer 1.19 to 1.26 added.
 const NEWER_OPTIONS: &str =
     "auth_dbname auth_query reserve_pool_size query_wait_timeout load_balance_hosts max_db_client_connections server_lifetime";
 
@@ -31,7 +31,7 @@ pub(crate) struct RouterSettings {
     /// The admin console of each PgBouncer process.
     pub(crate) consoles: Vec<Endpoint>,
     pub(crate) databases: Vec<Database>,
-    /// In bytes.
+    /// The maximum lag of a replica that receives connections, in bytes.
     pub(crate) max_replica_lag: Option<u64>,
 }
 
@@ -39,9 +39,9 @@ pub(crate) struct RouterSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Database {
     pub(crate) name: String,
-    /// PgBouncer's options besides the address.
+    /// The PgBouncer options of the entry, other than the address.
     pub(crate) options: String,
-    /// Whether it leads to the replicas.
+    /// Whether the entry routes to the replicas.
     pub(crate) read_only: bool,
 }
 
@@ -77,7 +77,7 @@ impl RouterSettings {
         Ok(Some(Self { include, consoles: consoles(&section)?, databases, max_replica_lag }))
     }
 
-    /// What validation reports, although a router would start. Blocks.
+    /// Returns the problems that validation reports but that do not prevent a router from starting. Blocks on file I/O.
     pub(crate) fn doubts(&self) -> Vec<String> {
         let tls = self.consoles.iter().filter_map(Endpoint::tls_problem).map(|problem| format!("`quorate.router.console`: {problem}"));
         let unknown = self.databases.iter().filter_map(|entry| {
@@ -89,10 +89,10 @@ impl RouterSettings {
 }
 
 impl Database {
-    /// The name of the entry for all databases that have no other.
+    /// The name of the fallback entry, which matches every database without its own entry.
     pub(crate) const ANY: &'static str = "*";
 
-    /// Whether every supported PgBouncer accepts its options.
+    /// Whether every supported PgBouncer version accepts the entry's options.
     pub(crate) fn is_portable(&self) -> bool {
         pairs(&self.options).is_some_and(|pairs| pairs.iter().all(|(key, _)| OPTIONS.split(' ').any(|known| known == *key)))
     }
@@ -116,14 +116,14 @@ fn known_options<'a>() -> impl Iterator<Item = &'a str> {
     OPTIONS.split(' ').chain(NEWER_OPTIONS.split(' '))
 }
 
-/// PgBouncer decides about an unknown option that resembles no known one.
+/// Returns the problem with one option, if any. An unknown option that resembles no known one is left for PgBouncer to validate.
 fn option_problem(key: &str, value: &str) -> Option<String> {
     match key {
         "host" | "port" | "min_pool_size" => Some("the router sets `host`, `port` and `min_pool_size`, so remove them".to_owned()),
         "pool_mode" if !["session", "transaction", "statement"].iter().any(|mode| mode.eq_ignore_ascii_case(value)) => {
             Some("`pool_mode` must be session, transaction or statement".to_owned())
         }
-        // PgBouncer would take it for 0.
+        // PgBouncer would read a non-numeric value as 0.
         "pool_size" if !value.trim_start_matches(['+', '-']).starts_with(|letter: char| letter.is_ascii_digit()) => {
             Some("`pool_size` must be a number".to_owned())
         }
@@ -170,8 +170,8 @@ fn consoles(section: &Section<'_>) -> Result<Vec<Endpoint>, KeyError> {
         None => vec![section.text("console")?.unwrap_or_else(|| DEFAULT_CONSOLE.to_owned())],
     };
     let consoles: Vec<Endpoint> = texts.iter().filter_map(|text| Endpoint::parse(text, 6432, "pgbouncer", "pgbouncer")).collect();
-    let different = consoles.iter().map(Endpoint::to_string).collect::<BTreeSet<_>>().len();
-    if different == texts.len() && (1..=MAX_CONSOLES).contains(&different) { Ok(consoles) } else { Err(invalid()) }
+    let distinct = consoles.iter().map(Endpoint::to_string).collect::<BTreeSet<_>>().len();
+    if distinct == texts.len() && (1..=MAX_CONSOLES).contains(&distinct) { Ok(consoles) } else { Err(invalid()) }
 }
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn router_settings_have_defaults_and_mistakes_are_refused() {
+    fn router_settings_use_defaults_and_reject_invalid_values() {
         let settings = read(json!({"databases": {"app": null}, "replica_databases": {"ro": "dbname=app"}})).unwrap();
         let entries: Vec<_> = settings.databases.iter().map(|entry| (&*entry.name, &*entry.options, entry.read_only)).collect();
         assert_eq!(entries, [("app", "", false), ("ro", "dbname=app", true)]);

@@ -11,7 +11,7 @@ use crate::config::error::{KeyError, KeyPlace};
 use crate::config::section::Section;
 use crate::config::tree::{Places, join};
 
-/// The sections that name a store, in the order in which they are looked for.
+/// The names of the store sections, in order of precedence.
 pub const STORES: [&str; 7] = ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "zookeeper"];
 
 /// The store's section, and the settings common to all stores.
@@ -19,7 +19,7 @@ pub const STORES: [&str; 7] = ["consul", "etcd", "etcd3", "exhibitor", "kubernet
 pub struct StoreSettings {
     /// The name of the section.
     pub section: &'static str,
-    /// The section itself.
+    /// The content of the section.
     pub options: Map<String, Value>,
     /// The prefix of all clusters; `service` by default.
     pub namespace: Option<String>,
@@ -27,13 +27,13 @@ pub struct StoreSettings {
     pub scope: String,
     /// The name of this member; empty for `quoratectl`.
     pub name: String,
-    /// Other stores' sections that are present and not used.
+    /// The other store sections that are configured but not used.
     pub ignored: Vec<&'static str>,
     places: Places,
     stores: Stores,
 }
 
-/// The registry of a configuration. The wrapper keeps the types that hold it unwind safe; a registry is never changed in place.
+/// The store registry of a configuration. The wrapper keeps the types that hold it unwind safe; a registry is never changed in place.
 #[derive(Clone)]
 pub(crate) struct Stores(Arc<AssertUnwindSafe<Registry>>);
 
@@ -42,14 +42,14 @@ impl Stores {
         Self(Arc::new(AssertUnwindSafe(registry)))
     }
 
-    /// Every section that names a store, in the order in which they are looked for: Patroni's, built in or not, and then the others.
+    /// Returns the name of every store section, in order of precedence: first Patroni's, whether built in or not, then the others.
     pub(crate) fn sections(&self) -> Vec<&'static str> {
         STORES.into_iter().chain(self.0.sections().into_iter().filter(|section| !STORES.contains(section))).collect()
     }
 }
 
 impl fmt::Debug for StoreSettings {
-    /// Option names only: the values contain credentials.
+    /// Prints only the option names, because the values contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreSettings")
             .field("section", &self.section)
@@ -119,17 +119,17 @@ impl StoreSettings {
         })
     }
 
-    /// The registry that the section is opened with.
+    /// Returns the registry that opens this store.
     pub(crate) fn registry(&self) -> &Registry {
         &self.stores.0
     }
 
-    /// Whether a file or a variable sets `key`, in a section that Patroni knows.
+    /// Whether the store is one of Patroni's, and a file or a variable sets `key` in its section.
     pub(crate) fn is_in_patronis_section(&self, key: &str) -> bool {
         STORES.contains(&self.section) && self.places.contains(&join(self.section, key))
     }
 
-    /// An error about `key` of the section, or about the section as a whole if it is empty.
+    /// Returns an error about `key` in the store's section, or about the whole section if `key` is empty.
     pub fn error(&self, key: &str, problem: impl Into<String>) -> KeyError {
         let key = if key.is_empty() { self.section.to_owned() } else { join(self.section, key) };
         let place = self.places.nearest(&key).map_or(KeyPlace::Unknown, |place| KeyPlace::Local(place.clone()));

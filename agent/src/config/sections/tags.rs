@@ -4,32 +4,32 @@ use dcs_core::model::Tags;
 use ha_engine::settings::values;
 use serde_json::{Map, Value};
 
-/// Published only when they are true.
-const SWITCHES: [&str; 5] = ["clonefrom", "nofailover", "noloadbalance", "nosync", "nostream"];
+/// The boolean tags, which are normally published only when true.
+const BOOLEAN_TAGS: [&str; 5] = ["clonefrom", "nofailover", "noloadbalance", "nosync", "nostream"];
 /// Each boolean tag and the priority tag that overlaps with it.
-const PAIRS: [(&str, &str); 2] = [("nofailover", "failover_priority"), ("nosync", "sync_priority")];
+const PRIORITY_PAIRS: [(&str, &str); 2] = [("nofailover", "failover_priority"), ("nosync", "sync_priority")];
 
-/// The tags as published: switches only when they are on (or when a priority that they could contradict is there),
-/// everything else as it is. A switch written as a word (`"false"`) counts with its meaning.
+/// Returns the tags to publish. A boolean tag is included only if it is true, or if its priority tag is set too. Other tags are included
+/// unchanged. A boolean tag written as a string (`"false"`) is parsed.
 pub(crate) fn published(configured: &Map<String, Value>) -> Tags {
     let tags = configured.iter().filter_map(|(key, value)| {
-        if !SWITCHES.contains(&key.as_str()) {
+        if !BOOLEAN_TAGS.contains(&key.as_str()) {
             return Some((key.clone(), value.clone()));
         }
         let value = match value {
             Value::String(_) => values::bool_word(value).map_or_else(|| value.clone(), Value::Bool),
             value => value.clone(),
         };
-        let has_priority = PAIRS.iter().any(|(switch, priority)| switch == key && configured.contains_key(*priority));
+        let has_priority = PRIORITY_PAIRS.iter().any(|(switch, priority)| switch == key && configured.contains_key(*priority));
         (values::is_set(&value) || has_priority).then(|| (key.clone(), value))
     });
     Tags(tags.collect())
 }
 
-/// Warnings about switches that are off here and on in Patroni, which takes any text for true.
+/// Returns warnings about boolean tags that are false here but true in Patroni, which treats any non-empty string as true.
 pub(crate) fn quoted(configured: &Map<String, Value>) -> impl Iterator<Item = String> {
-    // Patroni parses `nostream` as a word.
-    SWITCHES.into_iter().filter(|key| *key != "nostream").filter_map(|key| {
+    // Patroni does parse `nostream` as a boolean.
+    BOOLEAN_TAGS.into_iter().filter(|key| *key != "nostream").filter_map(|key| {
         let value = configured.get(key).filter(|value| value.is_string() && values::bool_word(value) == Some(false))?;
         let text = values::text(value);
         Some(format!(
@@ -38,9 +38,9 @@ pub(crate) fn quoted(configured: &Map<String, Value>) -> impl Iterator<Item = St
     })
 }
 
-/// Warnings about conflicting tags, in Patroni's wording.
+/// Returns warnings about conflicting tags, in Patroni's wording.
 pub(crate) fn contradictions(configured: &Map<String, Value>) -> Vec<String> {
-    PAIRS
+    PRIORITY_PAIRS
         .into_iter()
         .filter_map(|(switch, priority)| {
             let value = configured.get(switch)?;
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quoted_false_is_warned_about() {
+    fn quoted_false_tag_causes_warning() {
         let configured = json!({"nofailover": "false", "nosync": false, "clonefrom": "true", "mine": "false"});
         let warnings: Vec<String> = quoted(configured.as_object().expect("an object")).collect();
         assert!(matches!(&warnings[..], [one] if one.contains("tags.nofailover") && one.contains("Patroni as true")), "{warnings:?}");
@@ -80,7 +80,7 @@ mod tests {
 
     /// Must hold: C11-1
     #[test]
-    fn switches_that_are_off_are_not_published_unless_a_priority_is_there() {
+    fn false_tags_are_published_only_with_priority() {
         assert_eq!(tags(json!({"nofailover": false, "clonefrom": false, "x": 1.5})), json!({"x": 1.5}));
         assert_eq!(
             tags(json!({"nofailover": false, "clonefrom": false, "x": 1.5, "failover_priority": 1})),
@@ -89,9 +89,9 @@ mod tests {
         assert_eq!(tags(json!({"nosync": "no", "nostream": "on"})), json!({"nostream": true}));
     }
 
-    /// Must hold: C11-3
+    /// Must hold: C11-3, case 27
     #[test]
-    fn hard_case_27_a_switch_and_a_priority_that_disagree_are_named() {
+    fn conflicting_tag_and_priority_cause_warning() {
         assert_eq!(
             conflicts(json!({"nofailover": false, "failover_priority": 0})),
             ["Conflicting configuration between nofailover: False and failover_priority: 0. Defaulting to nofailover: False"]
@@ -102,7 +102,7 @@ mod tests {
     }
     /// Must hold: C11-2, C11-3
     #[test]
-    fn a_priority_of_zero_keeps_a_node_out_of_elections_unless_a_switch_says_otherwise() {
+    fn zero_priority_implies_nofailover_unless_tag_is_set() {
         let nofailover = |value: Value| published(value.as_object().expect("an object")).nofailover();
         assert!(nofailover(json!({"failover_priority": 0})) && nofailover(json!({"nofailover": "yes", "failover_priority": 3})));
         assert!(!nofailover(json!({"nofailover": false, "failover_priority": 0})) && !nofailover(json!({"failover_priority": 1})));

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use crate::config::error::KeyError;
 use crate::config::section::Section;
 
-/// The dynamic configuration cannot set these.
+/// The keys that only the local configuration can set.
 pub(crate) const KEYS: [&str; 2] = ["member_file", "reserve_file"];
 
-/// Where a node or a witness keeps its state.
+/// The directories and files in which a node or a witness keeps its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VolumeSettings {
-    /// The data directory and the Raft directory, as far as it has them.
+    /// The data directory and the Raft directory, if configured.
     pub(crate) directories: Vec<PathBuf>,
     pub(crate) member_file: Option<PathBuf>,
     pub(crate) reserve_file: Option<PathBuf>,

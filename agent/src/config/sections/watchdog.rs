@@ -5,14 +5,14 @@ use ha_engine::settings::{WatchdogDriver, WatchdogMode, WatchdogSettings, values
 use crate::config::error::KeyError;
 use crate::config::section::Section;
 
-/// Reads the section. Also returns warnings.
+/// Reads the section. Also returns a warning if the mode is not recognised.
 pub(crate) fn read(root: &Section<'_>) -> Result<(WatchdogSettings, Option<String>), KeyError> {
     let mut settings = WatchdogSettings::default();
     let Some(section) = root.section("watchdog")? else { return Ok((settings, None)) };
-    let mut doubt = None;
+    let mut warning = None;
     if let Some(mode) = section.get("mode") {
         settings.mode = WatchdogMode::parse(mode).unwrap_or_else(|| {
-            doubt = Some(format!("Watchdog mode {} not recognized, disabling watchdog", values::text(mode).to_lowercase()));
+            warning = Some(format!("Watchdog mode {} not recognized, disabling watchdog", values::text(mode).to_lowercase()));
             WatchdogMode::Off
         });
     }
@@ -27,7 +27,7 @@ pub(crate) fn read(root: &Section<'_>) -> Result<(WatchdogSettings, Option<Strin
         Some("testing") => WatchdogDriver::Testing,
         _ => WatchdogDriver::Unknown,
     };
-    Ok((settings, doubt))
+    Ok((settings, warning))
 }
 
 /// Fails if a watchdog is required but cannot be used.

@@ -1,11 +1,11 @@
-//! No security setting switches off without an error or a warning.
+//! Tests that a security setting never becomes ineffective without an error or a warning.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use crate::config::{Environment, LocalConfig};
 
-/// Loads a directory of files, `0.yml` first. Returns the warnings or the error, without the directory's name.
+/// Loads a directory with `files`, named `0.yml`, `1.yml` and so on. Returns the warnings or the error, without the directory's path.
 fn load(files: &[&str], variables: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let directory = tempfile::tempdir().unwrap();
     for (index, text) in files.iter().enumerate() {
@@ -26,7 +26,7 @@ fn assert_warns(files: &[&str], variables: &[(&str, &str)], expected: &str) {
 }
 
 #[test]
-fn an_unknown_tag_is_refused_with_its_place_and_without_the_secret() {
+fn unknown_tag_error_shows_location_but_no_secret() {
     for value in [
         "!Secret123",
         "!!Secret123",
@@ -57,7 +57,7 @@ fn an_unknown_tag_is_refused_with_its_place_and_without_the_secret() {
 }
 
 #[test]
-fn an_unknown_tag_in_a_variable_is_refused() {
+fn unknown_tag_in_variable_is_rejected() {
     for (name, value) in [
         ("PATRONI_CONFIGURATION", "raft:\n  password: !Secret123\n"),
         ("PATRONI_ZOOKEEPER_AUTH_DATA", "digest: !Secret123"),
@@ -66,7 +66,7 @@ fn an_unknown_tag_in_a_variable_is_refused() {
         let error = load(&[], &[(name, value)]).expect_err(name);
         assert!(error.starts_with(name) && error.contains("in quotes") && !error.contains("Secret"), "{error}");
     }
-    // This variable is not YAML.
+    // This variable is not parsed as YAML.
     assert_eq!(load(&[], &[("PATRONI_RAFT_PASSWORD", "!Secret123")]), Ok(Vec::new()));
 }
 
@@ -78,7 +78,7 @@ fn standard_tags_and_quoted_exclamation_marks_are_accepted() {
 }
 
 #[test]
-fn a_password_that_yaml_swallows_is_refused() {
+fn unquoted_password_lost_in_yaml_parsing_is_rejected() {
     for value in ["#Secret123", "&Secret123", "!"] {
         let text = format!("raft:\n  password: {value}\n  self_addr: a:1\n");
         let error = load(&[&text], &[]).expect_err(value);
@@ -90,7 +90,7 @@ fn a_password_that_yaml_swallows_is_refused() {
 }
 
 #[test]
-fn an_unreadable_security_variable_is_refused() {
+fn unreadable_security_variable_is_rejected() {
     let error = load(&[], &[("PATRONI_RESTAPI_ALLOWLIST", "[10.0.0.1")]).unwrap_err();
     assert!(error.starts_with("PATRONI_RESTAPI_ALLOWLIST: `restapi.allowlist` cannot be read"), "{error}");
     let binary = Environment::read([("PATRONI_RAFT_PASSWORD", OsString::from_vec(vec![0xff]))]);
@@ -99,7 +99,7 @@ fn an_unreadable_security_variable_is_refused() {
 }
 
 #[test]
-fn an_empty_security_setting_is_a_warning() {
+fn empty_security_setting_causes_warning() {
     for value in ["", "~", "''", "' '", "# none yet", "|"] {
         assert_warns(
             &[&format!("raft:\n  password: {value}\n")],
@@ -119,7 +119,7 @@ fn an_empty_security_setting_is_a_warning() {
 }
 
 #[test]
-fn an_incomplete_security_setting_is_a_warning() {
+fn incomplete_security_setting_causes_warning() {
     for (text, expected) in [
         ("restapi: {verify_client: required}", "0.yml:1:11: `restapi.verify_client` has no effect without `restapi.certfile`"),
         ("restapi: {keyfile: k}", "`restapi.keyfile` has no effect"),

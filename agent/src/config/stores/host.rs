@@ -1,4 +1,4 @@
-//! A store that the host program has opened. It takes the place of the configured one, and the host reloads and closes it.
+//! A store that the host program has opened. It replaces the configured store, and the host program reloads and closes it.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(crate) enum HostStore {
 impl HostStore {
     pub(crate) const SECTION: &str = "host_store";
 
-    /// Refuses a store through which the node would write the keys of another member or cluster.
+    /// Rejects the store if it is closed, or if the node would write the keys of another member or cluster through it.
     pub(crate) fn admit(&self, node: &StoreSettings) -> Result<(), KeyError> {
         let StoreSettings { scope, name, namespace, .. } = node;
         let same = |one: &str, other: &str| one.trim_matches('/') == other.trim_matches('/');

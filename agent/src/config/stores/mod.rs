@@ -21,12 +21,12 @@ use super::{KeyError, StoreSettings};
 #[cfg(feature = "raft")]
 pub use dcs_raft::NodeHandle as RaftNode;
 
-/// Without the embedded store there is no such node.
+/// An uninhabited type, because this build has no embedded store.
 #[cfg(not(feature = "raft"))]
 #[derive(Clone, Debug)]
 pub enum RaftNode {}
 
-/// The stores that this crate's cargo features select. Add others with [`Registry::with`].
+/// Returns the stores that this crate's cargo features select. Add others with [`Registry::with`].
 pub fn builtin_stores() -> Registry {
     let registry = Registry::new();
     #[cfg(feature = "consul")]
@@ -44,7 +44,7 @@ pub fn builtin_stores() -> Registry {
     registry
 }
 
-/// The nodes of the embedded store.
+/// Returns the node configuration of the embedded Raft store.
 ///
 /// # Errors
 ///
@@ -59,7 +59,7 @@ pub fn raft_config(settings: &StoreSettings) -> Result<dcs_raft::Config, KeyErro
 pub struct Opened {
     /// The interface that the engine uses.
     pub dcs: Arc<dyn Dcs>,
-    /// What a reload changes.
+    /// The handle through which a reload replaces credentials and certificates.
     pub access: Access,
 }
 
@@ -71,11 +71,11 @@ pub struct Access {
 }
 
 impl Access {
-    /// Applies the settings that can change while the store is open. The others need an agent restart.
+    /// Reloads the store: applies the settings that can change while it is open. The others need an agent restart.
     ///
     /// # Errors
     ///
-    /// The store or its servers differ, or a value or certificate is unusable. Nothing is changed.
+    /// The new settings name another store or other servers, or a value or certificate is invalid. Nothing is changed.
     pub async fn follow(&mut self, settings: &StoreSettings) -> Result<(), KeyError> {
         if settings.section != self.section {
             return Err(settings.error("", format!("the store `{}` stays in use until the agent is restarted", self.section)));
@@ -92,7 +92,7 @@ impl Access {
         self.store.close().await;
     }
 
-    /// This agent's embedded Raft node, if it has one.
+    /// Returns this agent's embedded Raft node, if it has one.
     pub fn raft_node(&self) -> Option<RaftNode> {
         #[cfg(feature = "raft")]
         return match self.store.backend() {
@@ -106,7 +106,7 @@ impl Access {
     }
 }
 
-/// The sections that this build can use.
+/// Returns the names of the store sections that this build supports.
 pub fn available() -> Vec<&'static str> {
     builtin_stores().sections()
 }
@@ -169,7 +169,7 @@ pub(crate) async fn open_for(
 
 fn config(settings: &StoreSettings) -> StoreConfig {
     let mut config = StoreConfig::new(settings.section, settings.options.clone());
-    // Patroni ignores unknown keys in its files, and loading has warned of them. The registry judges those that were set in code.
+    // Patroni ignores unknown keys in files, and loading has already warned about them. The registry validates keys that were set in code.
     if let Some(known) = settings.registry().factory(settings.section).ok().and_then(|factory| factory.options()) {
         config.options.retain(|name, _| known.contains(&name.as_str()) || !settings.is_in_patronis_section(name));
     }
@@ -177,7 +177,7 @@ fn config(settings: &StoreSettings) -> StoreConfig {
     config
 }
 
-/// `error` with the file and line of its option.
+/// Converts `error` to a key error with the file and line of its option.
 fn located(settings: &StoreSettings, error: &OpenError) -> KeyError {
     settings.error(error.option.unwrap_or_default(), hide_in_urls(&error.message))
 }

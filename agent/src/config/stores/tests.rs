@@ -8,14 +8,14 @@ use crate::config::{Environment, LocalConfig};
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) };
 
-/// A section of each store, as short as it can be, with the one option that a test exchanges.
+/// Returns the store settings of a minimal configuration that contains `sections`.
 fn settings(sections: &str) -> StoreSettings {
     let text = format!("{{scope: demo, name: n1, {sections}}}");
     let environment = Environment::read([("PATRONI_CONFIGURATION", text.as_str())]);
-    LocalConfig::load(None, environment).expect("YAML").store().expect("a section of a store")
+    LocalConfig::load(None, environment).expect("YAML").store().expect("a store section")
 }
 
-/// Each store's minimal section, and an invalid one with the offending option.
+/// For each store: the section name, minimal valid options, and invalid options.
 const SECTIONS: &[(&str, &str, &str)] = &[
     ("consul", "host: 'h:8500'", "scheme: ftp"),
     ("etcd", "host: h", "host: 'h:x'"),
@@ -27,14 +27,15 @@ const SECTIONS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn every_store_of_the_list_is_built_in_and_tested_here() {
+fn test_table_covers_every_builtin_store() {
     let mut tested: Vec<&str> = SECTIONS.iter().map(|(section, _, _)| *section).collect();
     tested.sort_unstable();
     assert_eq!(available(), tested);
 }
 
+/// The configured hosts do not exist, so opening must succeed without contacting them.
 #[tokio::test]
-async fn every_store_opens_for_an_agent_and_for_the_control_tool_and_sends_nothing() {
+async fn every_store_opens_offline_for_agent_and_quoratectl() {
     for (section, options, _) in SECTIONS {
         let settings = settings(&format!("{section}: {{{options}}}"));
         check(&settings).expect("usable");
@@ -47,7 +48,7 @@ async fn every_store_opens_for_an_agent_and_for_the_control_tool_and_sends_nothi
 }
 
 #[tokio::test]
-async fn an_unusable_option_is_named_with_its_section_by_every_store() {
+async fn invalid_option_error_names_store_section() {
     for (section, usable, unusable) in SECTIONS {
         let usable = settings(&format!("{section}: {{{usable}}}"));
         let unusable = settings(&format!("{section}: {{{unusable}}}"));
@@ -55,20 +56,21 @@ async fn an_unusable_option_is_named_with_its_section_by_every_store() {
         assert!(error.contains(&format!("`{section}.")), "{error}");
         let mut opened = open(&usable, TIMING, Arc::new(BootClock)).await.expect("open");
         let refused = opened.access.follow(&unusable).await.expect_err("unusable").to_string();
-        assert_eq!(refused, error, "a reload says what the start says");
+        assert_eq!(refused, error, "a reload reports the same error as startup");
     }
 }
 
 #[tokio::test]
-async fn a_reload_does_not_change_the_store() {
+async fn reload_rejects_different_store() {
     let mut opened = open(&settings("etcd3: {host: h}"), TIMING, Arc::new(BootClock)).await.expect("open");
     let error = opened.access.follow(&settings("raft: {partner_addrs: ['h:1']}")).await.expect_err("another store").to_string();
     assert!(error.contains("`etcd3` stays in use until the agent is restarted"), "{error}");
 }
 
+/// Otherwise the new servers' passwords would be sent to the current servers.
 #[tokio::test]
-async fn a_reload_does_not_bring_the_passwords_of_other_servers() {
-    for (section, before, after, is_followed) in [
+async fn reload_rejects_settings_for_different_servers() {
+    for (section, before, after, is_applied) in [
         ("etcd3", "hosts: [a, b]", "hosts: [b, c], username: u, password: p", true),
         ("etcd3", "hosts: [a, b]", "hosts: [c, d], username: u, password: p", false),
         ("etcd3", "srv: example.com", "srv: example.com, username: u, password: p", true),
@@ -83,23 +85,23 @@ async fn a_reload_does_not_bring_the_passwords_of_other_servers() {
     ] {
         let mut opened = open(&settings(&format!("{section}: {{{before}}}")), TIMING, Arc::new(BootClock)).await.expect("open");
         match opened.access.follow(&settings(&format!("{section}: {{{after}}}"))).await {
-            Ok(()) => assert!(is_followed, "{section}: {after}"),
-            Err(error) => assert!(!is_followed && error.problem.contains("changed; restart to use them"), "{section}: {after}: {error}"),
+            Ok(()) => assert!(is_applied, "{section}: {after}"),
+            Err(error) => assert!(!is_applied && error.problem.contains("changed; restart to use them"), "{section}: {after}: {error}"),
         }
     }
 }
 
 #[tokio::test]
-async fn servers_that_are_replaced_one_by_one_are_still_the_same_store() {
+async fn reload_accepts_servers_replaced_one_by_one() {
     let mut opened = open(&settings("etcd3: {hosts: [a, b]}"), TIMING, Arc::new(BootClock)).await.expect("open");
     for hosts in ["b, c", "c, d"] {
-        opened.access.follow(&settings(&format!("etcd3: {{hosts: [{hosts}]}}"))).await.expect("one of them is known");
+        opened.access.follow(&settings(&format!("etcd3: {{hosts: [{hosts}]}}"))).await.expect("one host is unchanged");
     }
 }
 
 /// Must hold: C2-1, C2-2
 #[test]
-fn keys_begin_with_the_namespace_and_the_name_of_the_cluster() {
+fn key_prefix_is_namespace_and_scope() {
     for (namespace, prefix) in [("namespace: /db/,", "/db/demo/"), ("", "/service/demo/")] {
         let settings = settings(&format!("{namespace} etcd3: {{host: h}}"));
         let path = ClusterPath::new(settings.namespace.as_deref(), &settings.scope);
@@ -108,7 +110,7 @@ fn keys_begin_with_the_namespace_and_the_name_of_the_cluster() {
 }
 
 #[tokio::test]
-async fn a_ready_store_replaces_the_configured_ones() {
+async fn host_supplied_store_replaces_configured_stores() {
     let text = "{scope: demo, name: n1, etcd3: {host: h}, raft: {partner_addrs: ['h:1']}}";
     let local = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text)])).expect("YAML");
     let dcs = dcs_core::memory::Server::new(Arc::new(BootClock)).dcs(ClusterPath::new(None, "demo"), "n1".into(), TIMING);
@@ -120,7 +122,7 @@ async fn a_ready_store_replaces_the_configured_ones() {
 }
 
 #[test]
-fn a_misspelled_option_is_refused_in_code_and_a_warning_in_a_file() {
+fn misspelled_option_fails_in_code_but_warns_in_file() {
     let file = Environment::read([("PATRONI_CONFIGURATION", "{scope: demo, name: n1, etcd3: {host: h, protocl: https}}")]);
     let local = LocalConfig::load(None, file).expect("YAML");
     check(&local.store().expect("a store")).expect("Patroni accepts this file");

@@ -33,14 +33,14 @@ impl Tls {
         Self { identity: Some((cert.into(), key.into())), ..self }
     }
 
-    /// The files that are set, under the given keys for the CA, the certificate and its key.
+    /// Returns the files that are set, each with its name from `keys`: those of the CA, the certificate and the private key.
     pub(crate) fn keys(&self, keys: [&'static str; 3]) -> impl Iterator<Item = (&'static str, Value)> {
         let (cert, key) = self.identity.clone().unzip();
         keys.into_iter().zip([self.ca.clone(), cert, key]).filter_map(|(name, file)| Some((name, path(&file?))))
     }
 }
 
-/// A path that is not UTF-8 becomes a list, which the configuration rejects under the name of its key.
+/// Converts `path` to a string value. A path that is not UTF-8 becomes a list, so that validation rejects it and names its key.
 fn path(path: &Path) -> Value {
     path.to_str().map_or_else(|| Value::Array(vec![path.to_string_lossy().into()]), Value::from)
 }

@@ -1,4 +1,4 @@
-//! The configuration of a node, without a file.
+//! Builds the configuration of a node in code, without a file.
 
 use std::path::Path;
 
@@ -13,28 +13,28 @@ use crate::config::{ConfigError, KeyError, KeyPlace, LocalConfig, node, review, 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Replication {
-    /// They do not, so a failover can lose the last commits.
+    /// Commits do not wait, so a failover can lose the latest ones.
     Asynchronous,
-    /// They wait for a standby while there is one.
+    /// Commits wait for a standby as long as one is available.
     Synchronous,
-    /// They wait for a standby, and block while there is none.
+    /// Commits wait for a standby, and block while none is available.
     StrictSynchronous,
-    /// They wait for any one of the standbys.
+    /// Commits wait for any one of the standbys.
     Quorum,
 }
 
-/// The settings of a node, from [`LocalConfig::builder`]. Those that are marked as initial apply when the cluster is created;
+/// A builder for the settings of a node, from [`LocalConfig::builder`]. Settings described as initial apply when the cluster is created;
 /// [`Client::patch_config`](crate::control::Client::patch_config) changes them later.
 #[derive(Debug)]
 #[must_use = "call `build` to get the configuration"]
 pub struct NodeBuilder(LocalConfig);
 
 impl LocalConfig {
-    /// Prepares the configuration of the member `name` of the cluster `scope`, in code. It needs at least
-    /// [`postgres`](NodeBuilder::postgres), [`rest_api`](NodeBuilder::rest_api), the two users and a store.
+    /// Starts to build the configuration of the member `name` of the cluster `scope`. It needs at least
+    /// [`postgres`](NodeBuilder::postgres), [`rest_api`](NodeBuilder::rest_api), the superuser, the replication user and a store.
     pub fn builder(scope: &str, name: &str) -> NodeBuilder {
         let node = NodeBuilder(Self::empty()).set(&["scope"], scope).set(&["name"], name);
-        // A former primary can then rejoin without a new copy.
+        // With checksums and `pg_rewind`, a former primary can rejoin without a new base backup.
         node.set(&["bootstrap", "initdb"], json!(["data-checksums"])).set(&["bootstrap", "dcs", "postgresql", "use_pg_rewind"], true)
     }
 }
@@ -48,27 +48,27 @@ impl NodeBuilder {
         self.set(path, json!({"username": username, "password": password}))
     }
 
-    /// The store. It is not needed with [`AgentBuilder::store`](crate::AgentBuilder::store).
+    /// Sets the store. This is not needed with [`AgentBuilder::store`](crate::AgentBuilder::store).
     pub fn store(self, store: impl Into<StoreConfig>) -> Self {
         Self(self.0.with_store(store))
     }
 
-    /// The `host:port` at which other nodes and clients reach PostgreSQL, and its data directory.
+    /// Sets the `host:port` at which other nodes and clients reach PostgreSQL, and its data directory.
     pub fn postgres(self, address: impl ToString, data_dir: impl AsRef<Path>) -> Self {
         self.set(&["postgresql", "connect_address"], address.to_string()).set(&["postgresql", "data_dir"], path(data_dir.as_ref()))
     }
 
-    /// The `host:port` at which PostgreSQL listens, such as `0.0.0.0:5432`. The default is the address of [`postgres`](Self::postgres).
+    /// Sets PostgreSQL's listen address, such as `0.0.0.0:5432`. The default is the address of [`postgres`](Self::postgres).
     pub fn postgres_listen(self, address: impl ToString) -> Self {
         self.set(&["postgresql", "listen"], address.to_string())
     }
 
-    /// The `host:port` at which other nodes and clients reach the REST API.
+    /// Sets the `host:port` at which other nodes and clients reach the REST API.
     pub fn rest_api(self, address: impl ToString) -> Self {
         self.set(&["restapi", "connect_address"], address.to_string())
     }
 
-    /// The `host:port` at which the REST API listens, such as `0.0.0.0:8008`. The default is the address of [`rest_api`](Self::rest_api).
+    /// Sets the REST API's listen address, such as `0.0.0.0:8008`. The default is the address of [`rest_api`](Self::rest_api).
     pub fn rest_listen(self, address: impl ToString) -> Self {
         self.set(&["restapi", "listen"], address.to_string())
     }
@@ -81,67 +81,67 @@ impl NodeBuilder {
         }
     }
 
-    /// The directory of `initdb` and `postgres`. The default is to search `PATH`.
+    /// Sets the directory of `initdb` and `postgres`. The default is to search `PATH`.
     pub fn bin_dir(self, directory: impl AsRef<Path>) -> Self {
         self.set(&["postgresql", "bin_dir"], path(directory.as_ref()))
     }
 
-    /// The password file that the agent writes. Nodes that share a user account need one each.
+    /// Sets the password file that the agent writes. Nodes that share a user account need one each.
     pub fn pgpass(self, file: impl AsRef<Path>) -> Self {
         self.set(&["postgresql", "pgpass"], path(file.as_ref()))
     }
 
-    /// PostgreSQL's superuser.
+    /// Sets PostgreSQL's superuser.
     pub fn superuser(self, username: &str, password: &str) -> Self {
         self.user(&["postgresql", "authentication", "superuser"], username, password)
     }
 
-    /// The user that standbys connect as.
+    /// Sets the user that standbys connect as.
     pub fn replication_user(self, username: &str, password: &str) -> Self {
         self.user(&["postgresql", "authentication", "replication"], username, password)
     }
 
-    /// The lines of `pg_hba.conf`. They must admit both users from every node.
+    /// Sets the lines of `pg_hba.conf`. They must admit the superuser and the replication user from every node.
     pub fn pg_hba(self, lines: impl IntoIterator<Item = impl ToString>) -> Self {
         self.set(&["postgresql", "pg_hba"], texts(lines))
     }
 
-    /// A parameter of PostgreSQL. One that all members must share, such as `max_connections`, is initial.
+    /// Sets a PostgreSQL parameter. A parameter that all members must share, such as `max_connections`, is an initial setting.
     pub fn parameter(self, name: &str, value: impl Into<Value>) -> Self {
         let is_shared = ha_engine::settings::cluster_wide::find(name).is_some();
         self.set(&["bootstrap", "dcs", "postgresql", "parameters", name][if is_shared { 0 } else { 2 }..], value)
     }
 
-    /// A tag, such as `nofailover`.
+    /// Sets a tag, such as `nofailover`.
     pub fn tag(self, name: &str, value: impl Into<Value>) -> Self {
         self.set(&["tags", name], value)
     }
 
-    /// The site of this node.
+    /// Sets the site of this node.
     pub fn site(self, site: &str) -> Self {
         self.set(&["site"], site)
     }
 
-    /// The credentials that requests which change something need.
+    /// Sets the credentials that modifying REST requests need.
     pub fn rest_credentials(self, username: &str, password: &str) -> Self {
         self.user(&["restapi", "authentication"], username, password)
     }
 
     /// Serves the REST API with the identity of `tls`, and verifies the other members with its CA.
     pub fn rest_tls(self, tls: &Tls) -> Self {
-        // Without an identity, `build` then reports the missing file instead of serving plain text.
+        // If `tls` has no identity, this invalid value makes `build` fail instead of serving plain HTTP.
         let node = self.set(&["restapi", "certfile"], json!([]));
         tls.keys(["cafile", "certfile", "keyfile"]).fold(node, |node, (key, file)| node.set(&["restapi", key], file))
     }
 
-    /// The initial replication mode. The default is asynchronous.
+    /// Sets the initial replication mode. The default is asynchronous.
     pub fn replication(self, mode: Replication) -> Self {
         let synchronous = if mode == Replication::Quorum { json!("quorum") } else { json!(mode != Replication::Asynchronous) };
         let node = self.set(&["bootstrap", "dcs", "synchronous_mode"], synchronous);
         node.set(&["bootstrap", "dcs", "synchronous_mode_strict"], mode == Replication::StrictSynchronous)
     }
 
-    /// The initial timing, in whole seconds. A `ttl` below 20 seconds selects the fast profile.
+    /// Sets the initial timing, in whole seconds. A `ttl` below 20 seconds selects the fast profile.
     pub fn timing(self, Timing { ttl, loop_wait, retry_timeout }: Timing) -> Self {
         let node = self.set(&["bootstrap", "dcs", "quorate", "low_ttl"], ttl.as_secs() < 20);
         let times = [("ttl", ttl), ("loop_wait", loop_wait), ("retry_timeout", retry_timeout)];

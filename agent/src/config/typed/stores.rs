@@ -1,4 +1,4 @@
-//! The built-in stores. Each converts into the [`StoreConfig`] that a node, a client or a registry takes.
+//! Builders for the built-in stores. Each converts into the [`StoreConfig`] that a node, a client or a registry takes.
 
 use std::path::Path;
 
@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 
 use super::{Tls, path, texts};
 
-/// The keys of the CA, the certificate and its key in most sections.
-const FILES: [&str; 3] = ["cacert", "cert", "key"];
+/// The keys of the CA, the certificate and its private key in most sections.
+const TLS_KEYS: [&str; 3] = ["cacert", "cert", "key"];
 
 macro_rules! stores {
     ($($(#[$doc:meta])* $name:ident = $section:literal;)+) => {$(
@@ -22,13 +22,13 @@ macro_rules! stores {
                 Self(StoreConfig::new($section, Map::new())).option(key, value)
             }
 
-            /// The prefix of all clusters and elections, or the namespace in Kubernetes.
+            /// Sets the key prefix of all clusters and elections, or the namespace in Kubernetes.
             pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
                 self.0.namespace = Some(namespace.into());
                 self
             }
 
-            /// Any other key of the section.
+            /// Sets any other key of the section.
             pub fn option(mut self, key: &str, value: impl Into<Value>) -> Self {
                 self.0.options.insert(key.to_owned(), value.into());
                 self
@@ -44,20 +44,20 @@ macro_rules! stores {
 }
 
 stores! {
-    /// The section `etcd3`.
+    /// A builder for the `etcd3` section.
     Etcd = "etcd3";
-    /// The section `consul`.
+    /// A builder for the `consul` section.
     Consul = "consul";
-    /// The section `zookeeper`.
+    /// A builder for the `zookeeper` section.
     ZooKeeper = "zookeeper";
-    /// The section `kubernetes`.
+    /// A builder for the `kubernetes` section.
     Kubernetes = "kubernetes";
-    /// The section `raft`.
+    /// A builder for the `raft` section.
     Raft = "raft";
 }
 
 impl Etcd {
-    /// The servers, as `host:port`.
+    /// Connects to these servers, each given as `host:port`.
     pub fn new(hosts: impl IntoIterator<Item = impl ToString>) -> Self {
         Self::with("hosts", texts(hosts))
     }
@@ -69,41 +69,41 @@ impl Etcd {
 
     /// Connects with TLS.
     pub fn tls(self, tls: &Tls) -> Self {
-        tls.keys(FILES).fold(self.option("protocol", "https"), |store, (key, file)| store.option(key, file))
+        tls.keys(TLS_KEYS).fold(self.option("protocol", "https"), |store, (key, file)| store.option(key, file))
     }
 }
 
 impl Consul {
-    /// The Consul agent, as `host:port`.
+    /// Connects to the Consul agent at `host`, given as `host:port`.
     pub fn new(host: impl ToString) -> Self {
         Self::with("host", host.to_string())
     }
 
-    /// The ACL token.
+    /// Sets the ACL token.
     pub fn token(self, token: &str) -> Self {
         self.option("token", token)
     }
 
     /// Connects with TLS.
     pub fn tls(self, tls: &Tls) -> Self {
-        tls.keys(FILES).fold(self.option("scheme", "https"), |store, (key, file)| store.option(key, file))
+        tls.keys(TLS_KEYS).fold(self.option("scheme", "https"), |store, (key, file)| store.option(key, file))
     }
 }
 
 impl ZooKeeper {
-    /// The servers, as `host:port`.
+    /// Connects to these servers, each given as `host:port`.
     pub fn new(hosts: impl IntoIterator<Item = impl ToString>) -> Self {
         Self::with("hosts", texts(hosts))
     }
 
     /// Connects with TLS.
     pub fn tls(self, tls: &Tls) -> Self {
-        tls.keys(FILES).fold(self.option("use_ssl", true), |store, (key, file)| store.option(key, file))
+        tls.keys(TLS_KEYS).fold(self.option("use_ssl", true), |store, (key, file)| store.option(key, file))
     }
 }
 
 impl Kubernetes {
-    /// The labels of the cluster's objects. The lock is kept in a ConfigMap.
+    /// Uses these labels for the cluster's objects. The lock is kept in a ConfigMap.
     pub fn new<'a>(labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         Self::with("labels", Value::from_iter(labels))
     }
@@ -115,7 +115,7 @@ impl Kubernetes {
 }
 
 impl Raft {
-    /// All nodes, as `host:port`. The process is only their client, unless it is a [node](Raft::node).
+    /// Connects to `nodes`, which lists every node as `host:port`. The process is only a client, unless it is a [node](Raft::node).
     pub fn new(nodes: impl IntoIterator<Item = impl ToString>) -> Self {
         Self::with("partner_addrs", texts(nodes))
     }
@@ -125,7 +125,7 @@ impl Raft {
         self.option("self_addr", address.to_string()).option("data_dir", path(data_dir.as_ref()))
     }
 
-    /// The password that all nodes share.
+    /// Sets the password that all nodes share.
     pub fn password(self, password: &str) -> Self {
         self.option("password", password)
     }

@@ -14,7 +14,7 @@ fn node() -> NodeBuilder {
 }
 
 #[test]
-fn every_store_builder_uses_the_options_of_its_section() {
+fn store_builders_set_only_known_options() {
     let tls = Tls::trusting("/ca.pem").identity("/cert.pem", "/key.pem");
     let stores: [StoreConfig; 5] = [
         Etcd::new(["a:2379", "b:2379"]).credentials("u", "p").tls(&tls).namespace("/prod").into(),
@@ -34,7 +34,7 @@ fn every_store_builder_uses_the_options_of_its_section() {
 
 #[cfg(feature = "etcd")]
 #[test]
-fn a_built_node_has_its_settings() {
+fn builder_values_reach_effective_settings() {
     let node = node().store(Consul::new("a")).store(Etcd::new(["a"])).replication(Replication::Quorum).site("east").tag("nofailover", true);
     let node = node.timing(Timing::from_ttl(Duration::from_secs(9))).parameter("max_connections", 77).parameter("work_mem", "8MB");
     let local = node.pgpass("/nonexistent/pgpass").build().unwrap();
@@ -49,7 +49,7 @@ fn a_built_node_has_its_settings() {
 
 #[cfg(feature = "etcd")]
 #[test]
-fn a_mistake_is_named() {
+fn build_error_names_invalid_setting() {
     for (node, expected) in [
         (LocalConfig::builder("demo", "a").rest_api("a:8008"), "postgresql"),
         (node().rest_api("a:http"), "a:http"),
@@ -64,7 +64,7 @@ fn a_mistake_is_named() {
 }
 
 #[test]
-fn build_refuses_what_validate_config_refuses() {
+fn build_applies_validate_config_rules() {
     let without_users = || LocalConfig::builder("demo", "a").postgres("10.0.0.1:5432", "/nonexistent/data").rest_api("10.0.0.1:8008");
     for (node, expected) in [
         (without_users(), "postgresql.authentication"),
@@ -84,12 +84,12 @@ fn build_refuses_what_validate_config_refuses() {
 }
 
 #[test]
-fn listen_address_is_separate_from_the_published_one() {
+fn listen_address_can_differ_from_connect_address() {
     let local = node().postgres_listen("0.0.0.0:5432").rest_listen("[::]:8008").rest_api("10.0.0.2:8008").build().unwrap();
     let addresses = |section: &str| json!([local.tree()[section]["listen"], local.tree()[section]["connect_address"]]);
     assert_eq!(addresses("postgresql"), json!(["0.0.0.0:5432", "10.0.0.1:5433"]));
     assert_eq!(addresses("restapi"), json!(["[::]:8008", "10.0.0.2:8008"]));
     assert_eq!(node().build().unwrap().tree()["postgresql"]["listen"], "10.0.0.1:5433");
-    let Err(crate::config::ConfigError::Key(error)) = node().rest_api("0.0.0.0:8008").build() else { panic!("it is refused") };
+    let Err(crate::config::ConfigError::Key(error)) = node().rest_api("0.0.0.0:8008").build() else { panic!("expected a key error") };
     assert_eq!(error.key, "restapi.connect_address");
 }

@@ -13,14 +13,14 @@ use super::{Context, Subject};
 use crate::config::sections::address::split_host_port;
 
 /// Timeout after which a server counts as unreachable.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Hosts that other nodes cannot connect to.
-const NOT_FOR_OTHERS: [&str; 5] = ["127.0.0.1", "0.0.0.0", "*", "::1", "localhost"];
+const LOCAL_ONLY_HOSTS: [&str; 5] = ["127.0.0.1", "0.0.0.0", "*", "::1", "localhost"];
 /// The programs that an agent requires.
 const PROGRAMS: [&str; 6] = ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready"];
 
-pub(super) fn wrong_unless(fits: bool) -> Result<(), String> {
-    if fits { Ok(()) } else { Err("Wrong value".to_owned()) }
+pub(super) fn wrong_unless(is_valid: bool) -> Result<(), String> {
+    if is_valid { Ok(()) } else { Err("Wrong value".to_owned()) }
 }
 
 fn host_port(value: &Value) -> Result<(String, u16), String> {
@@ -42,7 +42,7 @@ pub(super) fn connect_address(value: &Value, context: &Context) -> Result<(), St
         }
         return Ok(());
     }
-    if NOT_FOR_OTHERS.contains(&host.as_str()) && !(context.is_one_machine && is_loopback(value)) {
+    if LOCAL_ONLY_HOSTS.contains(&host.as_str()) && !(context.is_one_machine && is_loopback(value)) {
         return Err(r#"must not contain "127.0.0.1", "0.0.0.0", "*", "::1", "localhost""#.to_owned());
     }
     Ok(())
@@ -50,7 +50,7 @@ pub(super) fn connect_address(value: &Value, context: &Context) -> Result<(), St
 
 pub(super) fn listen(value: &Value, context: &Context) -> Result<(), String> {
     let (host, port) = host_port(value)?;
-    is_free(&host, port, context)
+    check_port_free(&host, port, context)
 }
 
 pub(super) fn listen_on_several(value: &Value, context: &Context) -> Result<(), String> {
@@ -59,15 +59,15 @@ pub(super) fn listen_on_several(value: &Value, context: &Context) -> Result<(), 
     if hosts.len() > 1 && hosts.contains(&"*") {
         return Err("expecting '*' alone".to_owned());
     }
-    hosts.into_iter().try_for_each(|host| is_free(host, port, context))
+    hosts.into_iter().try_for_each(|host| check_port_free(host, port, context))
 }
 
 /// Checks that the port is free, unless that check is disabled.
-fn is_free(host: &str, port: u16, context: &Context) -> Result<(), String> {
+fn check_port_free(host: &str, port: u16, context: &Context) -> Result<(), String> {
     let Subject::ThisHost(options) = context.subject else { return Ok(()) };
     let host = if host == "*" || host.is_empty() { "localhost" } else { host };
     let addresses = resolve(host, port)?;
-    if !options.ignore_listen_port && addresses.iter().any(connects) {
+    if !options.ignore_listen_port && addresses.iter().any(accepts_connection) {
         return Err(format!("Port {port} is already in use."));
     }
     Ok(())
@@ -78,7 +78,7 @@ pub(super) fn reachable(value: &Value, context: &Context) -> Result<(), String> 
     if !context.inspects_host() {
         return Ok(());
     }
-    if resolve(&host, port)?.iter().any(connects) { Ok(()) } else { Err(format!("{} is not reachable", values::text(value))) }
+    if resolve(&host, port)?.iter().any(accepts_connection) { Ok(()) } else { Err(format!("{} is not reachable", values::text(value))) }
 }
 
 /// Checks the address that the agent would use: `url` overrides `host`, and `port` overrides the port in it.
@@ -91,14 +91,14 @@ pub(super) fn consul_host(value: &Value, context: &Context) -> Result<(), String
     let text = values::text(value);
     let (host, port) = split_host_port(&text, Some(DEFAULT_PORT)).map_err(|_| "contains a wrong value".to_owned())?;
     let port = context.consul["port"].as_u64().and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(port);
-    if resolve(&host, port)?.iter().any(connects) {
+    if resolve(&host, port)?.iter().any(accepts_connection) {
         return Ok(());
     }
     let detail = if host_port(value)?.1 == port { String::new() } else { format!(" (port {port})") };
     Err(format!("{text}{detail} is not reachable"))
 }
 
-/// Every item of a list, or of a text with commas.
+/// Checks that every item of a list, or of a comma-separated string, is reachable.
 pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), String> {
     let items: Vec<Value> = match value {
         Value::String(text) => text.split(',').map(|item| item.trim().into()).collect(),
@@ -108,7 +108,7 @@ pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), Str
     items.iter().try_for_each(|item| reachable(item, context))
 }
 
-/// Raft partners need not be running: one node has to start first.
+/// Checks only that every host resolves. Raft partners need not be running, because one node has to start first.
 pub(super) fn resolvable_list(value: &Value, context: &Context) -> Result<(), String> {
     value.as_array().into_iter().flatten().try_for_each(|item| {
         let (host, port) = host_port(item)?;
@@ -123,18 +123,18 @@ fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     (host, port).to_socket_addrs().map(Iterator::collect).map_err(|error| error.to_string())
 }
 
-fn connects(address: &SocketAddr) -> bool {
-    TcpStream::connect_timeout(address, PATIENCE).is_ok()
+fn accepts_connection(address: &SocketAddr) -> bool {
+    TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok()
 }
 
 pub(super) fn ipv4(value: &Value, _: &Context) -> Result<(), String> {
-    let fits = value.as_str().is_some_and(|text| text.parse::<Ipv4Addr>().is_ok());
-    if fits { Ok(()) } else { Err("Is not a valid ipv4 address".to_owned()) }
+    let is_valid = value.as_str().is_some_and(|text| text.parse::<Ipv4Addr>().is_ok());
+    if is_valid { Ok(()) } else { Err("Is not a valid ipv4 address".to_owned()) }
 }
 
 pub(super) fn ipv6(value: &Value, _: &Context) -> Result<(), String> {
-    let fits = value.as_str().is_some_and(|text| text.parse::<Ipv6Addr>().is_ok());
-    if fits { Ok(()) } else { Err("Is not a valid ipv6 address".to_owned()) }
+    let is_valid = value.as_str().is_some_and(|text| text.parse::<Ipv6Addr>().is_ok());
+    if is_valid { Ok(()) } else { Err("Is not a valid ipv6 address".to_owned()) }
 }
 
 pub(super) fn log_format(value: &Value, _: &Context) -> Result<(), String> {
@@ -142,12 +142,16 @@ pub(super) fn log_format(value: &Value, _: &Context) -> Result<(), String> {
         Value::String(_) => Ok(()),
         Value::Array(items) if items.is_empty() => Err("should contain at least one item".to_owned()),
         Value::Array(items) => {
-            let fits = |item: &Value| match item {
+            let is_valid = |item: &Value| match item {
                 Value::String(_) => true,
                 Value::Object(map) => map.len() == 1 && map.values().all(Value::is_string),
                 _ => false,
             };
-            if items.iter().all(fits) { Ok(()) } else { Err("each item should be a string or a dictionary with string values".to_owned()) }
+            if items.iter().all(is_valid) {
+                Ok(())
+            } else {
+                Err("each item should be a string or a dictionary with string values".to_owned())
+            }
         }
         _ => Err("Should be a string or a list".to_owned()),
     }
@@ -166,7 +170,7 @@ pub(super) fn synchronous_mode(value: &Value, _: &Context) -> Result<(), String>
     if quorum || values::bool_word(value).is_some() { Ok(()) } else { Err("invalid value for synchronous_mode".to_owned()) }
 }
 
-/// `name` in `directory`, or in `PATH` if that is empty.
+/// Finds the executable `name` in `directory`, or in `PATH` if `directory` is empty.
 fn find_program(name: &str, directory: &str) -> Option<PathBuf> {
     let is_program =
         |path: &PathBuf| fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0);
@@ -180,7 +184,7 @@ fn find_program(name: &str, directory: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|directory| directory.join(name)).find(is_program)
 }
 
-fn shown(directory: &str) -> &str {
+fn search_path_name(directory: &str) -> &str {
     if directory.is_empty() { "$PATH" } else { directory }
 }
 
@@ -194,7 +198,7 @@ pub(super) fn program(value: &Value, context: &Context) -> Result<(), String> {
     }
     match find_program(name, &context.bin_dir) {
         Some(_) => Ok(()),
-        None => Err(format!("does not contain '{name}' in '{}'", shown(&context.bin_dir))),
+        None => Err(format!("does not contain '{name}' in '{}'", search_path_name(&context.bin_dir))),
     }
 }
 
@@ -208,7 +212,7 @@ impl Context {
     }
 }
 
-/// What is missing in the directory of PostgreSQL's programs.
+/// Returns the findings for PostgreSQL's program directory: a missing directory, or missing programs.
 pub(super) fn bin_directory(directory: &str, context: &Context) -> Vec<String> {
     if !context.inspects_host() {
         return Vec::new();
@@ -224,7 +228,7 @@ pub(super) fn bin_directory(directory: &str, context: &Context) -> Vec<String> {
         .into_iter()
         .map(|program| context.bin_name(program))
         .filter(|name| find_program(name, directory).is_none())
-        .map(|name| format!("does not contain '{name}' in '{}'", shown(directory)))
+        .map(|name| format!("does not contain '{name}' in '{}'", search_path_name(directory)))
         .collect()
 }
 
@@ -271,7 +275,7 @@ fn is_empty(directory: &Path) -> bool {
     })
 }
 
-/// The major version of the configured programs.
+/// Returns the major version of the configured programs.
 fn major_version(context: &Context) -> Option<String> {
     let program = find_program(context.bin_name("postgres"), &context.bin_dir)?;
     super::major_version_of(&program).ok().map(|major| major.to_string())

@@ -16,13 +16,13 @@ fn one_of(keys: Vec<(&'static str, Rule)>) -> (Key, Rule) {
     (Key::OneOf(keys), Rule::Keys(Vec::new()))
 }
 
-fn not_two_of(keys: Vec<(&'static str, Rule)>) -> (Key, Rule) {
+fn at_most_one_of(keys: Vec<(&'static str, Rule)>) -> (Key, Rule) {
     (Key::NotTwoOf(keys), Rule::Keys(Vec::new()))
 }
 
-/// Optional keys of one type.
-fn all(wanted: Type, keys: &[&'static str]) -> Vec<(Key, Rule)> {
-    keys.iter().map(|key| optional(key, Rule::Is(wanted))).collect()
+/// Returns rules for optional keys of one type.
+fn optional_keys(expected: Type, keys: &[&'static str]) -> Vec<(Key, Rule)> {
+    keys.iter().map(|key| optional(key, Rule::Is(expected))).collect()
 }
 
 fn section(parts: Vec<Vec<(Key, Rule)>>) -> Rule {
@@ -37,12 +37,12 @@ fn texts() -> Rule {
     Rule::Each(Box::new(text()))
 }
 
-/// A YAML integer within bounds.
+/// Returns a rule for a YAML integer within bounds.
 fn integer(least: Option<i64>, most: Option<i64>) -> Rule {
     Rule::Number { strictly: true, least, most, unit: None, aligned: None }
 }
 
-/// A number within bounds, which may be a text.
+/// Returns a rule for a number within bounds, which may also be written as a string.
 fn number(least: i64, most: Option<i64>) -> Rule {
     Rule::Number { strictly: false, least: Some(least), most, unit: None, aligned: None }
 }
@@ -51,17 +51,17 @@ fn word(words: &'static [&'static str]) -> Rule {
     Rule::Word { words, exactly: true }
 }
 
-fn passes(wanted: Type, check: Check) -> Rule {
-    Rule::Passes(Some(wanted), check)
+fn passes(expected: Type, check: Check) -> Rule {
+    Rule::Passes(Some(expected), check)
 }
 
 fn reachable_hosts() -> Rule {
     Rule::Either(vec![passes(Text, checks::reachable_list), Rule::Each(Box::new(Rule::Passes(None, checks::reachable)))])
 }
 
-const PORT: Option<i64> = Some(65535);
+const MAX_PORT: Option<i64> = Some(65535);
 
-/// The rule for the whole file. `low_ttl`: the new cluster uses timings below the usual minimums.
+/// Returns the rule for the whole file. `low_ttl` is whether the new cluster may use timings below the usual minimums.
 pub(super) fn root(low_ttl: bool) -> Rule {
     let stack_size = Rule::Number { strictly: true, least: Some(65536), most: None, unit: Some("B"), aligned: Some(65536) };
     Rule::Keys(vec![
@@ -70,7 +70,13 @@ pub(super) fn root(low_ttl: bool) -> Rule {
         optional("thread_pool_size", integer(Some(5), None)),
         optional("thread_stack_size", stack_size),
         optional("log", log()),
-        optional("ctl", section(vec![all(Boolean, &["insecure"]), all(Text, &["cacert", "certfile", "keyfile", "keyfile_password"])])),
+        optional(
+            "ctl",
+            section(vec![
+                optional_keys(Boolean, &["insecure"]),
+                optional_keys(Text, &["cacert", "certfile", "keyfile", "keyfile_password"]),
+            ]),
+        ),
         required("restapi", rest_api()),
         optional("bootstrap", bootstrap(low_ttl)),
         one_of(stores()),
@@ -149,18 +155,18 @@ fn bootstrap(low_ttl: bool) -> Rule {
         optional("use_slots", Rule::Is(Boolean)),
     ]);
     let standby_cluster = Rule::Keys(vec![
-        one_of(vec![("host", text()), ("port", integer(None, PORT)), ("restore_command", text())]),
+        one_of(vec![("host", text()), ("port", integer(None, MAX_PORT)), ("restore_command", text())]),
         optional("primary_slot_name", text()),
         optional("create_replica_methods", texts()),
         optional("archive_cleanup_command", text()),
         optional("recovery_min_apply_delay", text()),
     ]);
-    let (least_ttl, least_retry) = if low_ttl { (5, 1) } else { (USUAL_LOWEST_TTL.into(), 3) };
+    let (min_ttl, min_retry_timeout) = if low_ttl { (5, 1) } else { (USUAL_LOWEST_TTL.into(), 3) };
     let seconds = Rule::Number { strictly: false, least: Some(0), most: None, unit: Some("s"), aligned: None };
     let dcs = Rule::Keys(vec![
-        optional("ttl", number(least_ttl, None)),
+        optional("ttl", number(min_ttl, None)),
         optional("loop_wait", number(1, None)),
-        optional("retry_timeout", number(least_retry, None)),
+        optional("retry_timeout", number(min_retry_timeout, None)),
         optional("maximum_lag_on_failover", number(0, None)),
         optional("maximum_lag_on_syncnode", number(-1, None)),
         optional("member_slots_ttl", seconds),
@@ -184,33 +190,33 @@ fn bootstrap(low_ttl: bool) -> Rule {
 fn stores() -> Vec<(&'static str, Rule)> {
     let consul = section(vec![
         vec![one_of(vec![("host", passes(Text, checks::consul_host)), ("url", text())])],
-        vec![optional("port", integer(Some(1), PORT))],
-        all(Text, &["scheme", "token"]),
-        all(Boolean, &["verify"]),
-        all(Text, &["cacert", "cert", "key", "dc"]),
+        vec![optional("port", integer(Some(1), MAX_PORT))],
+        optional_keys(Text, &["scheme", "token"]),
+        optional_keys(Boolean, &["verify"]),
+        optional_keys(Text, &["cacert", "cert", "key", "dc"]),
         vec![optional("checks", texts())],
-        all(Boolean, &["register_service"]),
+        optional_keys(Boolean, &["register_service"]),
         vec![optional("service_tags", texts())],
-        all(Text, &["service_check_interval", "service_check_tls_server_name"]),
+        optional_keys(Text, &["service_check_interval", "service_check_tls_server_name"]),
         vec![optional("consistency", word(&["default", "consistent", "stale"]))],
     ]);
     let exhibitor = Rule::Keys(vec![
         required("hosts", texts()),
-        required("port", integer(Some(1), PORT)),
+        required("port", integer(Some(1), MAX_PORT)),
         optional("poll_interval", integer(Some(1), None)),
     ]);
-    let ports = Rule::Keys(vec![required("name", text()), required("port", integer(Some(1), PORT))]);
+    let ports = Rule::Keys(vec![required("name", text()), required("port", integer(Some(1), MAX_PORT))]);
     let kubernetes = section(vec![
         vec![required("labels", Rule::Is(Mapping))],
-        all(Boolean, &["bypass_api_service"]),
-        all(Text, &["namespace", "scope_label", "role_label", "leader_label_value", "follower_label_value"]),
-        all(Text, &["standby_leader_label_value", "tmp_role_label"]),
-        all(Boolean, &["use_endpoints"]),
+        optional_keys(Boolean, &["bypass_api_service"]),
+        optional_keys(Text, &["namespace", "scope_label", "role_label", "leader_label_value", "follower_label_value"]),
+        optional_keys(Text, &["standby_leader_label_value", "tmp_role_label"]),
+        optional_keys(Boolean, &["use_endpoints"]),
         vec![optional("pod_ip", Rule::Either(vec![Rule::Passes(None, checks::ipv4), Rule::Passes(None, checks::ipv6)]))],
         vec![optional("ports", Rule::Each(Box::new(ports)))],
-        all(Text, &["cacert"]),
+        optional_keys(Text, &["cacert"]),
         vec![optional("retriable_http_codes", Rule::Either(vec![Rule::Is(Integer), Rule::Each(Box::new(Rule::Is(Integer)))]))],
-        all(Mapping, &["bootstrap_labels"]),
+        optional_keys(Mapping, &["bootstrap_labels"]),
     ]);
     let raft = Rule::Keys(vec![
         required("self_addr", passes(Text, checks::connect_address)),
@@ -225,10 +231,10 @@ fn stores() -> Vec<(&'static str, Rule)> {
     ]);
     let zookeeper = section(vec![
         vec![required("hosts", reachable_hosts())],
-        all(Boolean, &["use_ssl"]),
-        all(Text, &["cacert", "cert", "key", "key_password"]),
-        all(Boolean, &["verify"]),
-        all(Mapping, &["set_acls", "auth_data"]),
+        optional_keys(Boolean, &["use_ssl"]),
+        optional_keys(Text, &["cacert", "cert", "key", "key_password"]),
+        optional_keys(Boolean, &["verify"]),
+        optional_keys(Mapping, &["set_acls", "auth_data"]),
     ]);
     vec![
         ("consul", consul),
@@ -251,7 +257,7 @@ fn etcd() -> Rule {
             ("url", text()),
             ("proxy", text()),
         ])],
-        all(Text, &["protocol", "username", "password", "cacert", "cert", "key"]),
+        optional_keys(Text, &["protocol", "username", "password", "cacert", "cert", "key"]),
     ])
 }
 
@@ -281,11 +287,11 @@ fn postgresql() -> Rule {
 
 fn tags() -> Rule {
     Rule::Keys(vec![
-        not_two_of(vec![("nofailover", Rule::Is(Boolean)), ("failover_priority", integer(Some(0), None))]),
+        at_most_one_of(vec![("nofailover", Rule::Is(Boolean)), ("failover_priority", integer(Some(0), None))]),
         optional("clonefrom", Rule::Is(Boolean)),
         optional("noloadbalance", Rule::Is(Boolean)),
         optional("replicatefrom", text()),
-        not_two_of(vec![("nosync", Rule::Is(Boolean)), ("sync_priority", integer(Some(0), None))]),
+        at_most_one_of(vec![("nosync", Rule::Is(Boolean)), ("sync_priority", integer(Some(0), None))]),
         optional("nostream", Rule::Is(Boolean)),
     ])
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::{ValidateOptions, printed, validate};
 use crate::config::{Environment, LocalConfig, Source, yaml};
 
-/// A configuration that passes: programs, a free port, an etcd that answers.
+/// The environment of a valid configuration: stub programs, and a listener that stands in for etcd.
 struct Setup {
     dir: tempfile::TempDir,
     etcd: TcpListener,
@@ -19,7 +19,7 @@ impl Setup {
         fs::create_dir(&bin).expect("writable");
         for program in ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready"] {
             fs::write(bin.join(program), "#!/bin/sh\necho 'postgres (PostgreSQL) 15.13'\n").expect("writable");
-            fs::set_permissions(bin.join(program), fs::Permissions::from_mode(0o755)).expect("ours");
+            fs::set_permissions(bin.join(program), fs::Permissions::from_mode(0o755)).expect("chmod succeeds");
         }
         Self { dir, etcd: TcpListener::bind("127.0.0.1:0").expect("a free port") }
     }
@@ -50,7 +50,7 @@ impl Setup {
         LocalConfig::load_unchecked(Some(&file), Environment::empty()).expect("loadable")
     }
 
-    /// The findings for the valid configuration with `more` applied.
+    /// Returns the findings for the valid configuration with `more` applied.
     fn with(&self, more: &str) -> Vec<String> {
         let mut base = self.load(&self.text()).tree().clone();
         let source = std::sync::Arc::new(Source::Variable("MORE".to_owned()));
@@ -74,7 +74,7 @@ fn overlay(base: &mut serde_json::Map<String, serde_json::Value>, more: serde_js
 }
 
 #[test]
-fn a_damaged_cutover_marker_is_named() {
+fn damaged_cutover_marker_is_reported() {
     let setup = Setup::new();
     for (marker, is_damaged) in [("{", true), (r#"{"format": 1, "applied": 7, "parked": false}"#, false)] {
         fs::write(setup.path().join("data.cutover"), marker).expect("writable");
@@ -84,10 +84,10 @@ fn a_damaged_cutover_marker_is_named() {
 }
 
 #[test]
-fn consul_is_probed_at_the_address_that_the_agent_would_use() {
+fn consul_is_probed_at_effective_address() {
     let setup = Setup::new();
     let open = setup.etcd.local_addr().expect("bound").port();
-    // Bound and not listening, so it refuses connections.
+    // The socket is bound but not listening, so it refuses connections.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
     let closed = socket.local_addr().expect("bound").port();
@@ -99,7 +99,7 @@ fn consul_is_probed_at_the_address_that_the_agent_would_use() {
 }
 
 #[test]
-fn pg_hosts_must_be_a_list_of_lines() {
+fn pg_hosts_must_be_list_of_strings() {
     let setup = Setup::new();
     for (value, is_reported) in [("[db.example.org a.crt a.key]", false), ("[5]", true)] {
         let findings = setup.with(&format!("postgresql: {{pg_hosts: {value}}}"));
@@ -108,7 +108,7 @@ fn pg_hosts_must_be_a_list_of_lines() {
 }
 
 #[test]
-fn a_rest_timeout_must_be_a_positive_integer() {
+fn rest_timeouts_must_be_positive_integers() {
     let setup = Setup::new();
     for key in ["handshake_timeout", "request_timeout"] {
         for (value, count) in [("1", 0), ("0", 1), ("soon", 1)] {
@@ -118,31 +118,31 @@ fn a_rest_timeout_must_be_a_positive_integer() {
     }
 }
 
-/// Without their places, which depend on the order of the keys.
-fn bare(lines: Vec<String>) -> Vec<String> {
+/// Removes the location from each finding, because it depends on the order of the keys.
+fn without_locations(lines: Vec<String>) -> Vec<String> {
     lines.into_iter().map(|line| line.split_once(": ").map_or(line.clone(), |(_, rest)| rest.to_owned())).collect()
 }
 
 #[test]
-fn a_good_configuration_has_no_findings() {
+fn valid_configuration_has_no_findings() {
     let setup = Setup::new();
     assert_eq!(setup.findings(&setup.text()), Vec::<String>::new());
 }
 
 /// Must hold: C14-1
 #[test]
-fn what_is_missing_is_listed_in_order() {
+fn missing_keys_are_listed_in_order() {
     let setup = Setup::new();
     let missing = ["name", "restapi", "consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "zookeeper", "postgresql"];
     let expected: Vec<String> = missing.iter().map(|key| format!("DIR/q.yml: {key}  is not defined.")).collect();
     assert_eq!(setup.findings("scope: x\n"), expected);
-    let nothing = LocalConfig::load_unchecked(None, Environment::empty()).expect("loadable");
-    assert_eq!(validate(&nothing, ValidateOptions::default())[..2], ["name  is not defined.", "scope  is not defined."]);
+    let empty = LocalConfig::load_unchecked(None, Environment::empty()).expect("loadable");
+    assert_eq!(validate(&empty, ValidateOptions::default())[..2], ["name  is not defined.", "scope  is not defined."]);
 }
 
 /// Must hold: C14-2
 #[test]
-fn every_finding_has_its_file_line_and_column() {
+fn findings_have_file_line_and_column() {
     let setup = Setup::new();
     let text = format!("{}log:\n  level: info\nthread_pool_size: many\n", setup.text());
     assert_eq!(
@@ -151,16 +151,16 @@ fn every_finding_has_its_file_line_and_column() {
     );
 }
 
-/// `scripts/record-patroni-settings` recorded Patroni's findings. Ours include all of them, with the same text and order.
+/// `scripts/record-patroni-settings` recorded Patroni's findings. Quorate reports all of them, with the same text and order.
 #[test]
-fn the_findings_are_those_of_patroni() {
+fn findings_match_recorded_patroni_output() {
     let setup = Setup::new();
     let recorded: serde_json::Map<String, serde_json::Value> =
         serde_json::from_str(include_str!("../../../tests/fixtures/validate/patroni.json")).expect("JSON");
     for (patch, theirs) in &recorded {
         let theirs: Vec<&str> = theirs.as_array().expect("lines").iter().filter_map(serde_json::Value::as_str).collect();
         let theirs: Vec<String> = theirs.iter().map(|line| line.replace("{BIN}", "DIR/bin")).collect();
-        let all = bare(setup.with(patch));
+        let all = without_locations(setup.with(patch));
         let ours: Vec<&String> = all.iter().filter(|line| theirs.contains(line)).collect();
         assert_eq!(ours, theirs.iter().collect::<Vec<_>>(), "{patch}: {all:#?}");
         assert!(!theirs.is_empty() || all.is_empty(), "{patch}: {all:#?}");
@@ -169,22 +169,22 @@ fn the_findings_are_those_of_patroni() {
 
 /// Must hold: C14-3
 #[test]
-fn an_address_that_others_cannot_reach_is_refused() {
+fn loopback_or_malformed_connect_address_is_rejected() {
     let setup = Setup::new();
     let reason = r#"didn't pass validation: must not contain "127.0.0.1", "0.0.0.0", "*", "::1", "localhost""#;
     assert_eq!(
-        bare(setup.with("restapi: {connect_address: '127.0.0.1:8008'}")),
+        without_locations(setup.with("restapi: {connect_address: '127.0.0.1:8008'}")),
         [format!("restapi.connect_address 127.0.0.1:8008 {reason}")]
     );
     assert_eq!(
-        bare(setup.with("postgresql: {connect_address: 'a:b'}")),
+        without_locations(setup.with("postgresql: {connect_address: 'a:b'}")),
         ["postgresql.connect_address a:b didn't pass validation: contains a wrong value"]
     );
 }
 
 /// Must hold: C14-4
 #[test]
-fn a_port_in_use_is_refused_unless_told_otherwise() {
+fn port_in_use_is_rejected_unless_ignored() {
     let setup = Setup::new();
     let used = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = used.local_addr().expect("bound").port();
@@ -197,13 +197,13 @@ fn a_port_in_use_is_refused_unless_told_otherwise() {
 }
 
 #[test]
-fn the_embedded_store_has_keys_of_its_own() {
+fn raft_specific_keys_are_validated() {
     let setup = Setup::new();
-    let with = |more: &str| bare(setup.with(&format!("raft: {{self_addr: 'h:2222', partner_addrs: [], {more}}}")));
+    let with = |more: &str| without_locations(setup.with(&format!("raft: {{self_addr: 'h:2222', partner_addrs: [], {more}}}")));
     let file = setup.path().join("q.yml").display().to_string();
     let good = format!("heartbeat_ms: 50, election_ms: '500', snapshot_entries: 1000, tls: {{cert: {file}, key: {file}, ca: {file}}}");
     let without = with("data_dir: /d");
-    assert_eq!(with(&good), without, "nothing to complain about in them");
+    assert_eq!(with(&good), without, "valid keys add no findings");
     let mut wrong = with(&format!("heartbeat_ms: often, snapshot_entries: 1, tls: {{cert: 5, ca: {file}}}"));
     wrong.retain(|line| !without.contains(line));
     assert_eq!(
@@ -218,24 +218,27 @@ fn the_embedded_store_has_keys_of_its_own() {
 
 /// Must hold: C14-5
 #[test]
-fn two_tags_that_say_the_same_exclude_each_other() {
+fn nofailover_and_failover_priority_are_mutually_exclusive() {
     let setup = Setup::new();
     assert_eq!(
-        bare(setup.with("tags: {nofailover: true, failover_priority: 1}")),
+        without_locations(setup.with("tags: {nofailover: true, failover_priority: 1}")),
         ["tags  Multiple of ('nofailover', 'failover_priority') provided"]
     );
-    assert_eq!(bare(setup.with("tags: {failover_priority: -1}")), ["tags.failover_priority -1 didn't pass validation: Wrong value"]);
+    assert_eq!(
+        without_locations(setup.with("tags: {failover_priority: -1}")),
+        ["tags.failover_priority -1 didn't pass validation: Wrong value"]
+    );
 }
 
 #[test]
-fn alternatives_show_their_least_severe_findings() {
+fn alternatives_report_only_least_severe_findings() {
     let setup = Setup::new();
     assert_eq!(
-        bare(setup.with("bootstrap: {dcs: {}, initdb: [1]}")),
+        without_locations(setup.with("bootstrap: {dcs: {}, initdb: [1]}")),
         ["bootstrap.initdb.0 1 is not a string", "bootstrap.initdb.0 1 is not a dictionary"]
     );
     assert_eq!(
-        bare(setup.with("etcd3: {hosts: ['127.0.0.1:x']}")),
+        without_locations(setup.with("etcd3: {hosts: ['127.0.0.1:x']}")),
         ["etcd3.hosts.0 127.0.0.1:x didn't pass validation: contains a wrong value"]
     );
 }
@@ -243,16 +246,16 @@ fn alternatives_show_their_least_severe_findings() {
 #[test]
 fn lists_are_checked_item_by_item() {
     let setup = Setup::new();
-    assert_eq!(bare(setup.with("postgresql: {pg_hba: []}")), ["postgresql.pg_hba [] is an empty list"]);
-    assert_eq!(bare(setup.with("postgresql: {pg_hba: [a, 2]}")), ["postgresql.pg_hba.1 2 is not a string"]);
-    assert_eq!(bare(setup.with("postgresql: {pg_hba: a}")), ["postgresql.pg_hba a is not a list"]);
+    assert_eq!(without_locations(setup.with("postgresql: {pg_hba: []}")), ["postgresql.pg_hba [] is an empty list"]);
+    assert_eq!(without_locations(setup.with("postgresql: {pg_hba: [a, 2]}")), ["postgresql.pg_hba.1 2 is not a string"]);
+    assert_eq!(without_locations(setup.with("postgresql: {pg_hba: a}")), ["postgresql.pg_hba a is not a list"]);
 }
 
 #[test]
-fn secrets_are_not_shown() {
+fn findings_redact_secrets() {
     let setup = Setup::new();
     let lines = setup.with("postgresql: {authentication: {superuser: {password: 4711}}}");
-    assert_eq!(bare(lines), ["postgresql.authentication.superuser.password *** is not a string"]);
+    assert_eq!(without_locations(lines), ["postgresql.authentication.superuser.password *** is not a string"]);
     for mistake in [
         "postgresql: {authentication: {superuser: 'password:geheim'}}",
         "postgresql: {authentication: {superuser: [{username: a, password: geheim}]}}",
@@ -267,16 +270,19 @@ fn secrets_are_not_shown() {
 }
 
 #[test]
-fn missing_programs_are_named() {
+fn missing_programs_are_reported() {
     let setup = Setup::new();
-    fs::remove_file(setup.path().join("bin/pg_ctl")).expect("there");
+    fs::remove_file(setup.path().join("bin/pg_ctl")).expect("the file exists");
     let findings = setup.findings(&setup.text());
     assert_eq!(findings, ["DIR/q.yml:12:3: postgresql.bin_dir  does not contain 'pg_ctl' in 'DIR/bin'"]);
-    assert_eq!(bare(setup.with("postgresql: {bin_dir: /nonexistent}")), ["postgresql.bin_dir  Directory '/nonexistent' does not exist."]);
+    assert_eq!(
+        without_locations(setup.with("postgresql: {bin_dir: /nonexistent}")),
+        ["postgresql.bin_dir  Directory '/nonexistent' does not exist."]
+    );
 }
 
 #[test]
-fn a_data_directory_is_empty_or_one_of_this_version() {
+fn data_directory_must_be_empty_or_match_version() {
     let setup = Setup::new();
     let data = setup.path().join("data");
     fs::create_dir_all(data.join("pg_wal")).expect("writable");
@@ -294,7 +300,7 @@ fn a_data_directory_is_empty_or_one_of_this_version() {
 }
 
 #[test]
-fn what_is_wrong_in_itself_does_not_hide_what_is_wrong_as_a_whole() {
+fn rule_findings_do_not_hide_startup_errors() {
     let setup = Setup::new();
     let findings = setup.with(
         "{thread_pool_size: many, watchdog: {mode: required, driver: mine}, citus: {group: 0, database: x}, postgresql: {callbacks: {on_start: \"'open\"}}, \
@@ -316,17 +322,17 @@ fn what_is_wrong_in_itself_does_not_hide_what_is_wrong_as_a_whole() {
 }
 
 #[test]
-fn what_was_found_about_a_key_is_not_told_twice() {
+fn invalid_key_is_reported_only_once() {
     let setup = Setup::new();
-    assert_eq!(bare(setup.with("name: [1]")), ["name [1] is not a string"]);
-    assert_eq!(bare(setup.with("etcd3: {hosts: []}")), ["etcd3.hosts [] is an empty list"]);
-    assert_eq!(bare(setup.with("postgresql: {parameters: 7}")), ["postgresql.parameters 7 is not a dictionary"]);
+    assert_eq!(without_locations(setup.with("name: [1]")), ["name [1] is not a string"]);
+    assert_eq!(without_locations(setup.with("etcd3: {hosts: []}")), ["etcd3.hosts [] is an empty list"]);
+    assert_eq!(without_locations(setup.with("postgresql: {parameters: 7}")), ["postgresql.parameters 7 is not a dictionary"]);
     let without = setup.text().replace("scope: demo\n", "");
     assert_eq!(setup.findings(&without), ["DIR/q.yml: scope  is not defined."]);
 }
 
 #[test]
-fn the_whole_is_checked_when_its_parts_are_fine() {
+fn startup_errors_are_reported_when_all_rules_pass() {
     let setup = Setup::new();
     let findings = setup.with("postgresql: {callbacks: {on_start: \"'open\"}}");
     assert!(findings[0].contains("`postgresql.callbacks.on_start` is not a command"), "{findings:?}");
@@ -334,28 +340,28 @@ fn the_whole_is_checked_when_its_parts_are_fine() {
 }
 
 #[test]
-fn low_timings_need_their_switch() {
+fn short_ttl_requires_low_ttl_setting() {
     let setup = Setup::new();
-    assert_eq!(bare(setup.with("bootstrap: {dcs: {ttl: 6}}")), ["bootstrap.dcs.ttl 6 didn't pass validation: Wrong value"]);
+    assert_eq!(without_locations(setup.with("bootstrap: {dcs: {ttl: 6}}")), ["bootstrap.dcs.ttl 6 didn't pass validation: Wrong value"]);
     assert!(setup.with("bootstrap: {dcs: {ttl: 6, quorate: {low_ttl: true}}}").is_empty());
     assert!(setup.with("bootstrap: {dcs: {synchronous_mode: quorum}}").is_empty());
 }
 
 /// Must hold: C14-6
 #[test]
-fn the_printed_configuration_is_the_same_configuration() {
+fn printed_configuration_round_trips_with_sorted_keys() {
     let setup = Setup::new();
     let local = setup.load(&setup.text());
     let text = printed(&local);
     let again = setup.load(&text);
     assert_eq!(again.tree(), local.tree());
-    let tops: Vec<&str> =
+    let top_level_keys: Vec<&str> =
         text.lines().filter(|line| !line.starts_with([' ', '-'])).map(|line| line.split(':').next().expect("a key")).collect();
-    assert_eq!(tops, ["etcd3", "name", "postgresql", "restapi", "scope"]);
+    assert_eq!(top_level_keys, ["etcd3", "name", "postgresql", "restapi", "scope"]);
 }
 
 #[test]
-fn the_first_raft_node_passes_before_its_partners_run() {
+fn first_raft_node_validates_before_partners_start() {
     for (own, partner, findings) in
         [("127.0.1.1:1", "127.0.1.2:1", 0), ("127.0.0.1:1", "localhost:2", 0), ("127.0.0.1:1", "192.0.2.2:1", 1)]
     {
@@ -365,7 +371,7 @@ fn the_first_raft_node_passes_before_its_partners_run() {
 }
 
 #[test]
-fn missing_certificates_and_placeholder_passwords_are_findings() {
+fn missing_certificates_and_placeholders_are_reported() {
     let setup = Setup::new();
     for (more, expected) in [
         ("restapi: {certfile: /nonexistent}", Some("restapi.certfile /nonexistent cannot be read")),

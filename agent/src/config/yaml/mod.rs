@@ -1,7 +1,7 @@
-//! YAML in and out. Nothing else knows which library reads it.
+//! Parses and writes YAML. No other module depends on the YAML library.
 //!
-//! The dialect is the one existing files were written for (YAML 1.1, see the module `plain`). Every key and value keeps its place;
-//! a key that is written twice counts with its last value and is warned about. The module `repeated` has the one exception.
+//! The dialect is YAML 1.1, which existing files were written for (see the `plain` module). Every key and value keeps its source location.
+//! If a key is repeated, the last value wins and a warning is reported. The `repeated` module describes the one exception.
 
 mod lenient;
 mod plain;
@@ -22,25 +22,25 @@ pub use self::write::{block, flow};
 use super::secrets;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
-/// How deep lists and mappings may nest.
+/// The maximum nesting depth of lists and mappings.
 const MAX_DEPTH: usize = 64;
 
 /// The size limit of a document, in bytes.
 pub(super) const MAX_BYTES: usize = 16 << 20;
 
-/// The limit of keys, values and list items in a document.
+/// The maximum number of keys, values and list items in a document.
 const MAX_NODES: usize = 1_000_000;
 
 /// A parsed document.
 #[derive(Clone, Debug)]
 pub struct Document {
-    /// What it says.
+    /// The root node.
     pub root: Node,
-    /// What is doubtful: keys that are written twice.
+    /// Warnings about repeated keys.
     pub warnings: Vec<String>,
 }
 
-/// The text is not YAML. The message has line, column, and the line itself with a caret; secrets in it and around it are hidden.
+/// The text is not valid YAML. The message shows the line and column, and quotes the line with a caret. Secrets in the quote are redacted.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{source_name} is not valid YAML{position}\n{details}")]
 pub struct SyntaxError {
@@ -119,21 +119,21 @@ fn parse_strictly(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxEr
     Ok(Document { root, warnings: reader.warnings })
 }
 
-/// `shown`, which quotes lines of `text` behind their numbers, without secrets: a mistake beside a password is no reason to write it into
-/// the log.
-fn without_secrets(shown: &str, text: &str) -> String {
+/// Redacts the secrets in the error `message`, which quotes numbered lines of `text`. A syntax error near a password must not put that
+/// password into the log.
+fn without_secrets(message: &str, text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
-    // Judged by the text itself: of a long line only a part is quoted, perhaps without its key.
+    // Inspect the original text, because the message quotes only part of a long line, perhaps without its key.
     let hidden = |quote: &str| {
         let (number, _) = quote.split_once(" | ")?;
-        let so_far = lines.get(..number.trim().parse().ok()?)?;
-        let hidden = secrets::hide_in_last(so_far);
-        (hidden != *so_far.last()?).then(|| format!("{number} | {hidden}"))
+        let lines_to_here = lines.get(..number.trim().parse().ok()?)?;
+        let hidden = secrets::hide_in_last(lines_to_here);
+        (hidden != *lines_to_here.last()?).then(|| format!("{number} | {hidden}"))
     };
-    shown.split('\n').map(|line| hidden(line).unwrap_or_else(|| line.to_owned())).collect::<Vec<_>>().join("\n")
+    message.split('\n').map(|line| hidden(line).unwrap_or_else(|| line.to_owned())).collect::<Vec<_>>().join("\n")
 }
 
-/// What the library hands over, before plain words are decided.
+/// A value as the YAML library returns it, before plain scalars are resolved.
 enum Raw {
     Scalar(Value),
     List(Vec<Spanned<Raw>>),
@@ -232,7 +232,7 @@ impl Reader<'_> {
         Node { content, place }
     }
 
-    /// Decides what a plain word means; quoted texts, block texts and tagged values are what the library made of them.
+    /// Resolves a plain scalar by YAML 1.1 rules. Quoted, block and tagged scalars keep the value that the library returned.
     fn scalar(&self, value: Value, at: Location) -> Value {
         let parts = at.span().byte_offset().zip(at.span().byte_len()).and_then(|(start, length)| {
             let (before, rest) = self.text.split_at_checked(usize::try_from(start).ok()?)?;
@@ -240,9 +240,9 @@ impl Reader<'_> {
         });
         let Some((before, word)) = parts.filter(|(_, word)| !word.starts_with(['"', '\'', '|', '>', '!', '&', '*'])) else { return value };
         match &value {
-            // To the library a number of base 60 is a text, whether it is said to be one or not.
-            Value::String(text) if text == word && !ends_with_text_tag(before) => plain::base_60(word).unwrap_or(value),
-            // What it takes for a number that is too large is a text: `12e3456`, which has no dot, may be a password.
+            // The library returns a base-60 number as a string, with or without a `!!str` tag.
+            Value::String(text) if text == word && !ends_with_str_tag(before) => plain::base_60(word).unwrap_or(value),
+            // The library returns an overflowing number as `.inf`. Keep the original text: `12e3456` has no dot and may be a password.
             Value::String(text) if matches!(text.as_str(), ".inf" | "-.inf" | ".nan") => Value::String(word.to_owned()),
             Value::String(_) => value,
             _ => plain::resolve(word),
@@ -250,8 +250,8 @@ impl Reader<'_> {
     }
 }
 
-/// Whether the node that begins behind `before` is said to be a text. An anchor may stand between.
-fn ends_with_text_tag(before: &str) -> bool {
+/// Whether the node that follows `before` has a `!!str` tag. An anchor may come between the tag and the node.
+fn ends_with_str_tag(before: &str) -> bool {
     let mut words = before.rsplit(|letter: char| letter.is_whitespace() || "[{,".contains(letter));
     words.find(|word| !word.is_empty() && !word.starts_with('&')) == Some("!!str")
 }

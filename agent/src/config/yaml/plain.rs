@@ -7,7 +7,7 @@ use serde_json::{Number, Value};
 
 use super::write::split_sexagesimal;
 
-/// The value of the plain (unquoted, untagged) scalar `word`.
+/// Returns the value of the plain (unquoted, untagged) scalar `word`.
 pub(super) fn resolve(word: &str) -> Value {
     match word {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -43,7 +43,7 @@ fn integer(word: &str) -> Option<Value> {
     }
 }
 
-/// A float has a dot, digits before or after it, and an exponent only with a sign.
+/// Parses a float. It needs a dot with digits before or after it, and an exponent needs a sign.
 fn float(word: &str) -> Option<Value> {
     let unsigned = word.strip_prefix(['-', '+']).unwrap_or(word);
     let (mantissa, exponent) = match unsigned.split_once(['e', 'E']) {
@@ -52,30 +52,30 @@ fn float(word: &str) -> Option<Value> {
     };
     let (whole, fraction) = mantissa.split_once('.')?;
     let digits = |part: &str| part.chars().all(|c| c == '_' || c.is_ascii_digit());
-    let leads = |part: &str| part.starts_with(|c: char| c.is_ascii_digit());
-    let shaped = if whole.is_empty() {
-        // `.5`, which takes no sign.
-        word.len() == unsigned.len() && leads(fraction) && digits(fraction)
+    let starts_with_digit = |part: &str| part.starts_with(|c: char| c.is_ascii_digit());
+    let is_well_formed = if whole.is_empty() {
+        // A float such as `.5` cannot have a sign.
+        word.len() == unsigned.len() && starts_with_digit(fraction) && digits(fraction)
     } else {
-        leads(whole) && digits(whole) && digits(fraction)
+        starts_with_digit(whole) && digits(whole) && digits(fraction)
     };
-    let exponent_shaped = exponent.is_none_or(|exponent| {
+    let is_exponent_well_formed = exponent.is_none_or(|exponent| {
         exponent.strip_prefix(['-', '+']).is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit()))
     });
-    if !shaped || !exponent_shaped {
+    if !is_well_formed || !is_exponent_well_formed {
         return None;
     }
     let text: String = word.chars().filter(|c| *c != '_').collect();
     Number::from_f64(text.parse().ok()?).map(Value::Number)
 }
 
-/// `1:30` is 90, and `1:30.5` is 90.5.
+/// Parses a base-60 number: `1:30` is 90, and `1:30.5` is 90.5.
 pub(super) fn base_60(word: &str) -> Option<Value> {
     let unsigned = word.strip_prefix(['-', '+']).unwrap_or(word);
     let (whole, fraction) = unsigned.split_once('.').map_or((unsigned, None), |(whole, fraction)| (whole, Some(fraction)));
     let (first, Some(true)) = split_sexagesimal(whole) else { return None };
-    let shaped = first.starts_with(|c: char| c.is_ascii_digit() && (c != '0' || fraction.is_some()));
-    let mut number: i64 = first.replace('_', "").parse().ok().filter(|_| shaped)?;
+    let is_well_formed = first.starts_with(|c: char| c.is_ascii_digit() && (c != '0' || fraction.is_some()));
+    let mut number: i64 = first.replace('_', "").parse().ok().filter(|_| is_well_formed)?;
     for place in whole.split(':').skip(1) {
         number = number.checked_mul(60)?.checked_add(place.parse().ok()?)?;
     }
@@ -96,7 +96,7 @@ mod tests {
     use super::resolve;
 
     #[test]
-    fn booleans_come_in_three_spellings() {
+    fn booleans_accept_lower_title_and_upper_case() {
         for word in ["on", "Yes", "TRUE"] {
             assert_eq!(resolve(word), json!(true));
         }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_have_four_bases() {
+    fn integers_parse_in_bases_2_8_10_and_16() {
         for (word, value) in [("0644", 420), ("017", 15), ("0", 0), ("-12", -12), ("+7", 7), ("1_000", 1000), ("0x1F", 31), ("0b101", 5)] {
             assert_eq!(resolve(word), json!(value), "{word}");
         }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn colons_separate_places_of_base_60() {
+    fn colon_separated_numbers_parse_as_base_60() {
         for (word, value) in [("1:30", json!(90)), ("12:30:45", json!(45045)), ("-1:0", json!(-60)), ("0:30.5", json!(30.5))] {
             assert_eq!(resolve(word), value, "{word}");
         }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_have_a_dot() {
+    fn floats_require_dot() {
         for (word, value) in [("1.5", 1.5), (".5", 0.5), ("1.", 1.0), ("-1.5e+3", -1500.0), ("1_0.5", 10.5)] {
             assert_eq!(resolve(word), json!(value), "{word}");
         }

@@ -1,14 +1,14 @@
-//! Keys that a mapping repeats. The last value counts, as in PyYAML, so that every file keeps its meaning.
+//! Handles repeated keys in a mapping. The last value wins, as in PyYAML, so that every existing file keeps its meaning.
 //!
-//! The exception is a block that is appended to a file from `quorate init`. Its first `quorate` section supplies the REST API's password,
-//! without which no version accepts the file. Merging the two sections therefore changes no working configuration.
+//! The exception is a second `quorate` section appended to a file from `quorate init`. The first section supplies the REST API's password,
+//! and no version accepts the file without it. Merging the two sections therefore changes no working configuration.
 
 use crate::config::tree::{Content, Entry, Mapping};
 
 const WRITTEN_TWICE: &str = "is written twice";
 
 /// The sections whose `authentication` is invalid without a password.
-const WITH_PASSWORD: [&str; 2] = ["restapi", "ctl"];
+const PASSWORD_SECTIONS: [&str; 2] = ["restapi", "ctl"];
 
 pub(in crate::config) fn is_about_repeated_key(warning: &str) -> bool {
     warning.contains(WRITTEN_TWICE)
@@ -34,7 +34,7 @@ fn would_lose_password(root: &Mapping, later: &Entry) -> bool {
         Some(Content::Mapping(files)) => files.get(key).is_some(),
         _ => false,
     };
-    WITH_PASSWORD.into_iter().any(|section| {
+    PASSWORD_SECTIONS.into_iter().any(|section| {
         let password = format!("{section}.authentication.password");
         let needs_file = root.find(&format!("{section}.authentication.username")).is_some() && root.find(&password).is_none();
         needs_file && has_file_for(root.find("quorate.secret_files"), &password) && !has_file_for(later.get("secret_files"), &password)
@@ -59,7 +59,7 @@ quorate: {relative_paths: true, secret_files: {restapi.authentication.password: 
     }
 
     #[test]
-    fn blocks_appended_to_a_generated_file_are_merged() {
+    fn sections_appended_to_generated_file_are_merged() {
         let merged = document(&format!("{GENERATED}quorate: {{lease_guard: 'off'}}\nquorate: {{secret_files: {{raft.password: raft}}}}\n"));
         let files = json!({"restapi.authentication.password": "rest", "raft.password": "raft"});
         assert_eq!(merged.root.to_value()["quorate"], json!({"relative_paths": true, "secret_files": files, "lease_guard": "off"}));
@@ -67,7 +67,7 @@ quorate: {relative_paths: true, secret_files: {restapi.authentication.password: 
     }
 
     #[test]
-    fn files_that_work_without_the_first_section_keep_their_meaning() {
+    fn last_quorate_section_wins_if_no_password_is_lost() {
         for (first, last) in [
             ("quorate: {lease_guard: 'off'}\n", json!({"restore_method": "cp"})),
             (GENERATED, json!({"secret_files": {"restapi.authentication.password": "other"}})),
@@ -80,7 +80,7 @@ quorate: {relative_paths: true, secret_files: {restapi.authentication.password: 
     }
 
     #[test]
-    fn overriding_a_merge_key_is_no_repetition() {
+    fn overriding_merged_key_causes_no_warning() {
         let parsed = document("base: &base {a: 1, b: 2}\nother:\n  <<: *base\n  a: 3\n");
         assert_eq!(parsed.root.to_value()["other"], json!({"a": 3, "b": 2}));
         assert_eq!(parsed.warnings, [""; 0]);

@@ -4,11 +4,11 @@
 
 use serde_saphyr::granit_parser::{Marker, Parser, Tag};
 
-/// The tags of PyYAML's safe loader, written `!!str` and so on.
+/// The tags that PyYAML's safe loader accepts, each written with `!!`, as in `!!str`.
 const STANDARD: [&str; 14] =
     ["binary", "bool", "float", "int", "map", "merge", "null", "omap", "pairs", "seq", "set", "str", "timestamp", "value"];
 
-/// The line and column of the first unknown or malformed tag, both counted from 1.
+/// Returns the line and column of the first unknown or malformed tag, both counted from 1.
 pub(super) fn first_unknown(text: &str) -> Option<(usize, usize)> {
     if !text.contains('!') {
         return None;
@@ -34,6 +34,6 @@ fn is_standard(tag: &Tag) -> bool {
 /// Whether the word at `at` begins with `!`, as `!Secret{1` and `!Sec!ret` do.
 fn is_in_tag(text: &str, at: &Marker) -> bool {
     let line = text.lines().nth(at.line().saturating_sub(1)).unwrap_or_default();
-    let so_far: String = line.chars().take(at.col() + 1).collect();
-    so_far.split_whitespace().next_back().is_some_and(|word| word.trim_start_matches(['[', '{']).starts_with('!'))
+    let prefix: String = line.chars().take(at.col() + 1).collect();
+    prefix.split_whitespace().next_back().is_some_and(|word| word.trim_start_matches(['[', '{']).starts_with('!'))
 }

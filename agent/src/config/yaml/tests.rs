@@ -19,7 +19,7 @@ fn value(text: &str) -> Value {
 }
 
 #[test]
-fn words_have_the_meaning_of_yaml_1_1() {
+fn plain_scalars_follow_yaml_1_1() {
     assert_eq!(
         value("a: off\nb: 'off'\nc: 0644\nd: y\ne: 1e3\nf: ~\ng:\nh: 12:30\ni: !!str 12\nj: \"5\"\nk: 1.5\nl: 2024-01-01\nm: 08"),
         json!({
@@ -31,7 +31,7 @@ fn words_have_the_meaning_of_yaml_1_1() {
 
 /// A password tagged as a string must not be read as 750.
 #[test]
-fn what_is_marked_as_a_text_is_no_number_of_base_60() {
+fn str_tag_prevents_base_60_parsing() {
     assert_eq!(
         value("a: !!str 12:30\nb: [!!str 12:30, 12:30]\nc: !!str &c 12:30\nd: &d !!str 12:30\ne: *d\nf: &f 12:30\n"),
         json!({"a": "12:30", "b": ["12:30", 750], "c": "12:30", "d": "12:30", "e": "12:30", "f": 750})
@@ -39,7 +39,7 @@ fn what_is_marked_as_a_text_is_no_number_of_base_60() {
 }
 
 #[test]
-fn anchors_aliases_and_merge_keys_work() {
+fn anchors_aliases_and_merge_keys_are_resolved() {
     assert_eq!(
         value("base: &b {x: 1, y: on}\nuse: *b\nmerged:\n  <<: *b\n  y: 0644\n"),
         json!({"base": {"x": 1, "y": true}, "use": {"x": 1, "y": true}, "merged": {"x": 1, "y": 420}})
@@ -47,7 +47,7 @@ fn anchors_aliases_and_merge_keys_work() {
 }
 
 #[test]
-fn forms_that_only_pyyaml_allows_are_read() {
+fn pyyaml_only_syntax_is_accepted() {
     for (text, expected) in [
         ("a:\n  b: \"one\n  two\nthree\"\n  c: 'ä\n  ö'\n", json!({"a": {"b": "one two three", "c": "ä ö"}})),
         ("a:\n  - \"one\n  two\"\n  - 'x\n\n y'\n", json!({"a": ["one two", "x\ny"]})),
@@ -61,13 +61,13 @@ fn forms_that_only_pyyaml_allows_are_read() {
 }
 
 #[test]
-fn a_document_past_the_size_limit_is_refused() {
+fn oversized_document_is_rejected() {
     let error = parse(&"#".repeat(super::MAX_BYTES + 1), &source()).expect_err("too large");
     assert!(error.to_string().contains("16 MiB"), "{error}");
 }
 
 #[test]
-fn block_texts_and_comments_are_kept_and_dropped() {
+fn block_scalars_are_kept_and_comments_are_dropped() {
     assert_eq!(
         value("a: |\n  true\n  x\nb: >-\n  1\n  2 # not a comment\n# a comment\n"),
         json!({"a": "true\nx\n", "b": "1 2 # not a comment"})
@@ -75,14 +75,14 @@ fn block_texts_and_comments_are_kept_and_dropped() {
 }
 
 #[test]
-fn a_key_written_twice_counts_with_its_last_value_and_is_warned_about() {
+fn repeated_key_keeps_last_value_with_warning() {
     let document = document("a: 1\nb:\n  c: 1\n  c: 2\n");
     assert_eq!(document.root.to_value(), json!({"a": 1, "b": {"c": 2}}));
     assert_eq!(document.warnings, ["quorate.yml:4:3: `b.c` is written twice (first at quorate.yml:3:3); the last value counts"]);
 }
 
 #[test]
-fn keys_know_their_line_and_column() {
+fn keys_record_line_and_column() {
     let document = document("a: 1\nb:\n  - c: 1\n  - {d: 2}\n");
     let Content::Mapping(mapping) = &document.root.content else { panic!("a mapping") };
     let places = mapping.places();
@@ -91,7 +91,7 @@ fn keys_know_their_line_and_column() {
 }
 
 #[test]
-fn an_error_shows_line_column_and_the_line_itself() {
+fn syntax_error_shows_position_and_source_line() {
     let error = parse("scope: demo\nrestapi:\n  listen: a: b\n", &source()).expect_err("a missing quote").to_string();
     assert!(error.starts_with("quorate.yml is not valid YAML (line 3, column "), "{error}");
     assert!(error.contains("listen: a: b"), "{error}");
@@ -99,10 +99,10 @@ fn an_error_shows_line_column_and_the_line_itself() {
 }
 
 #[test]
-fn an_error_shows_no_secret_that_stands_beside_it() {
+fn syntax_error_redacts_nearby_secrets() {
     let text = "user: {name: u, password: geheim}\n  keyfile_password : 'geheim'\nlisten: a: b\n\"token\": geheim\nauth: u:geheim\n";
     for text in [text.to_owned(), text.replace("  keyfile", "keyfile")] {
-        let error = parse(&text, &source()).expect_err("a mistake").to_string();
+        let error = parse(&text, &source()).expect_err("a syntax error").to_string();
         assert!(!error.contains("geheim"), "{error}");
     }
     let harmless = "2 | authentication:\n3 |   a: b\n  |    ^ no token\n";
@@ -110,9 +110,9 @@ fn an_error_shows_no_secret_that_stands_beside_it() {
 }
 
 #[test]
-fn an_error_shows_no_secret_however_that_is_written() {
+fn syntax_error_redacts_secrets_in_any_notation() {
     let long = format!("password: {}geheim: b", "x".repeat(300));
-    let ways = [
+    let notations = [
         "password geheim",
         "password:geheim",
         "password: *geheim",
@@ -122,37 +122,37 @@ fn an_error_shows_no_secret_however_that_is_written() {
         "primary_conninfo: host=a password=geheim",
         &long,
     ];
-    for way in ways {
-        let error = parse(&format!("name: a\n{way}\nlisten: a: b\n"), &source()).expect_err("a mistake").to_string();
+    for notation in notations {
+        let error = parse(&format!("name: a\n{notation}\nlisten: a: b\n"), &source()).expect_err("a syntax error").to_string();
         assert!(!error.contains("geheim"), "{error}");
     }
 }
 
 #[test]
-fn a_word_that_would_be_too_large_a_number_stays_a_word() {
+fn overflowing_number_stays_string() {
     assert_eq!(value("password: 12e3456\nother: -1e999"), json!({"password": "12e3456", "other": "-1e999"}));
 }
 
 #[test]
-fn an_empty_document_is_null() {
+fn empty_document_is_null() {
     for text in ["", "\n", "# only a comment\n", "---\n"] {
         assert_eq!(value(text), Value::Null, "{text:?}");
     }
 }
 
 #[test]
-fn several_documents_are_refused() {
+fn multiple_documents_are_rejected() {
     assert!(parse("a: 1\n---\nb: 2\n", &source()).is_err());
 }
 
 #[test]
-fn deep_nesting_is_refused_and_does_not_overflow() {
+fn deep_nesting_is_rejected_without_stack_overflow() {
     let error = parse(&"[".repeat(100_000), &source()).expect_err("too deep");
     assert!(error.to_string().contains("not valid YAML"));
 }
 
 #[test]
-fn what_is_written_is_read_back() {
+fn ambiguous_values_round_trip() {
     let before = json!({
         "texts": ["on", "0644", "1e3", "", "null", "a: b", "multi\nline", "- x", "#", "y", "1:30", "08", "~"],
         "numbers": [1, -2, 1.5], "null": null, "flag": true, "empty": {}, "none": [],
@@ -162,8 +162,8 @@ fn what_is_written_is_read_back() {
     }
 }
 
-/// Values as configurations hold them.
-fn anything() -> impl Strategy<Value = Value> {
+/// Generates values of the kinds that configurations contain.
+fn any_value() -> impl Strategy<Value = Value> {
     let text = "\\PC{0,40}|[-a-z0-9:{}\\[\\]&*!|>'\"%@#, \n\t]{0,40}|on|0644|1:30|~|2024-01-01";
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -182,19 +182,19 @@ fn anything() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn whatever_is_written_is_read_back(before in anything()) {
+    fn arbitrary_values_round_trip(before in any_value()) {
         for text in [block(&before), flow(&before)] {
             prop_assert_eq!(&value(&text), &before, "{}", text);
         }
     }
 
     #[test]
-    fn no_text_makes_the_reader_panic(text in "\\PC{0,120}|[-a-z0-9:{}\\[\\]&*!|>'\"%@#, \n]{0,120}") {
+    fn arbitrary_text_never_panics_parser(text in "\\PC{0,120}|[-a-z0-9:{}\\[\\]&*!|>'\"%@#, \n]{0,120}") {
         let _ = parse(&text, &source());
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic_parser(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = parse(&String::from_utf8_lossy(&bytes), &source());
     }
 }
@@ -204,13 +204,13 @@ mod extended {
     use super::*;
 
     #[test]
-    fn aliases_that_multiply_are_refused() {
+    fn exponential_alias_expansion_is_rejected() {
         let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
         for step in 1..12 {
             let ten = vec![format!("*a{}", step - 1); 10].join(", ");
             text.push_str(&format!("a{step}: &a{step} [{ten}]\n"));
         }
-        let error = parse(&text, &source()).expect_err("a few lines that would fill the memory");
+        let error = parse(&text, &source()).expect_err("the expansion would exhaust memory");
         assert!(error.to_string().contains("not valid YAML"));
     }
 }

@@ -15,17 +15,17 @@ use self::scalar::{Position, Shape};
 
 /// The column after which text is folded.
 const WIDTH: usize = 200;
-/// Columns by which each level is indented.
-const STEP: usize = 2;
-/// Keys this long (with PyYAML's four or five characters of type tag) take the long form `? key`.
+/// The number of columns by which each level is indented.
+const INDENT_STEP: usize = 2;
+/// Keys of at least this length, including PyYAML's type tag of four or five characters, use the explicit form `? key`.
 const LONGEST_SIMPLE_KEY: usize = 128;
 
-/// Block style: one entry a line, nested objects indented. Ends in a newline.
+/// Writes `value` in block style: one entry per line, with nested objects indented. The text ends in a newline.
 pub fn block(value: &Value) -> String {
     write(value, false)
 }
 
-/// Flow style on one line (`{a: 1, b: true}`), as far as the width allows. Ends in a newline.
+/// Writes `value` in flow style (`{a: 1, b: true}`), on one line if the width allows. The text ends in a newline.
 pub fn flow(value: &Value) -> String {
     write(value, true)
 }
@@ -52,15 +52,15 @@ enum Place {
 /// The output so far, and the layout state.
 struct Emitter {
     text: String,
-    /// Characters in the current line.
+    /// The number of characters in the current line.
     column: usize,
     /// Indentation of the current collection; `None` at the root.
     indent: Option<usize>,
-    /// Whether the line holds nothing but indentation and `-` or `?` marks.
+    /// Whether the line holds nothing but indentation and `-` or `?` indicators.
     indention: bool,
     /// Whether the last character separates tokens.
     whitespace: bool,
-    /// How many flow collections are open.
+    /// The number of open flow collections.
     flow_depth: usize,
     /// Whether the document is a bare plain scalar, which PyYAML ends with `...`.
     open_ended: bool,
@@ -88,17 +88,17 @@ impl Emitter {
     }
 
     fn block_mapping(&mut self, map: &Map<String, Value>) {
-        let outer = self.deepen(false);
+        let outer = self.increase_indent(false);
         for (key, value) in sorted(map) {
             self.new_line();
             if fits_before_colon(key) {
                 self.string(key, Place::Key);
-                self.mark(":", false, false, false);
+                self.indicator(":", false, false, false);
             } else {
-                self.mark("?", true, false, true);
+                self.indicator("?", true, false, true);
                 self.string(key, Place::Value);
                 self.new_line();
-                self.mark(":", true, false, true);
+                self.indicator(":", true, false, true);
             }
             self.node(value, Place::Value, false);
         }
@@ -108,10 +108,10 @@ impl Emitter {
     fn block_sequence(&mut self, list: &[Value], place: Place) {
         // A list that is the value of a key starts on its own line, in the column of the key.
         let hangs_below_key = place == Place::Value && !self.indention;
-        let outer = if hangs_below_key { self.indent } else { self.deepen(false) };
+        let outer = if hangs_below_key { self.indent } else { self.increase_indent(false) };
         for item in list {
             self.new_line();
-            self.mark("-", true, false, true);
+            self.indicator("-", true, false, true);
             self.node(item, Place::Item, false);
         }
         self.indent = outer;
@@ -123,14 +123,14 @@ impl Emitter {
             self.separate(index);
             if fits_before_colon(key) {
                 self.string(key, Place::Key);
-                self.mark(":", false, false, false);
+                self.indicator(":", false, false, false);
             } else {
-                self.mark("?", true, false, false);
+                self.indicator("?", true, false, false);
                 self.string(key, Place::Value);
                 if self.column > WIDTH {
                     self.new_line();
                 }
-                self.mark(":", true, false, false);
+                self.indicator(":", true, false, false);
             }
             self.node(value, Place::Value, true);
         }
@@ -147,14 +147,14 @@ impl Emitter {
     }
 
     fn open(&mut self, bracket: &str) -> Option<usize> {
-        self.mark(bracket, true, true, false);
+        self.indicator(bracket, true, true, false);
         self.flow_depth += 1;
-        self.deepen(true)
+        self.increase_indent(true)
     }
 
     fn separate(&mut self, index: usize) {
         if index > 0 {
-            self.mark(",", false, false, false);
+            self.indicator(",", false, false, false);
         }
         if self.column > WIDTH {
             self.new_line();
@@ -164,29 +164,29 @@ impl Emitter {
     fn close(&mut self, bracket: &str, outer: Option<usize>) {
         self.indent = outer;
         self.flow_depth -= 1;
-        self.mark(bracket, false, false, false);
+        self.indicator(bracket, false, false, false);
     }
 
-    /// Goes one level in; returns the level to come back to.
-    fn deepen(&mut self, flow: bool) -> Option<usize> {
+    /// Indents by one level. Returns the previous indentation, for the caller to restore.
+    fn increase_indent(&mut self, flow: bool) -> Option<usize> {
         let outer = self.indent;
         self.indent = Some(match outer {
-            Some(indent) => indent + STEP,
-            None if flow => STEP,
+            Some(indent) => indent + INDENT_STEP,
+            None if flow => INDENT_STEP,
             None => 0,
         });
         outer
     }
 
     fn plain_word(&mut self, word: &str, place: Place) {
-        let outer = self.deepen(true);
+        let outer = self.increase_indent(true);
         self.plain(word, place == Place::Key);
         self.indent = outer;
         self.open_ended = place == Place::Root;
     }
 
     fn string(&mut self, text: &str, place: Place) {
-        let outer = self.deepen(true);
+        let outer = self.increase_indent(true);
         let position = Position { key: place == Place::Key, flow: self.flow_depth > 0 };
         match scalar::shape(text, position) {
             Shape::Plain => {
@@ -200,16 +200,16 @@ impl Emitter {
     }
 
     /// Writes a YAML indicator, preceded by a space if `spaced` and there is none yet.
-    fn mark(&mut self, mark: &str, spaced: bool, ends_token: bool, keeps_indention: bool) {
+    fn indicator(&mut self, indicator: &str, spaced: bool, ends_token: bool, keeps_indention: bool) {
         if spaced && !self.whitespace {
             self.put(" ");
         }
-        self.put(mark);
+        self.put(indicator);
         self.whitespace = ends_token;
         self.indention = self.indention && keeps_indention;
     }
 
-    /// Goes to the indentation of the current level, on this line if nothing but indentation is on it yet.
+    /// Moves to the indentation of the current level. Starts a new line unless the current one holds only indentation.
     fn new_line(&mut self) {
         let indent = self.indent.unwrap_or(0);
         if !self.indention || self.column > indent || (self.column == indent && !self.whitespace) {
@@ -238,7 +238,7 @@ impl Emitter {
         self.column += text.chars().count();
     }
 
-    /// A scalar without quotes. Holds no line breaks: those are always quoted.
+    /// Writes a scalar without quotes. It contains no line breaks, because a string with one is always quoted.
     fn plain(&mut self, text: &str, is_key: bool) {
         if !self.whitespace {
             self.put(" ");
@@ -258,13 +258,13 @@ impl Emitter {
     }
 
     fn single_quoted(&mut self, text: &str, is_key: bool) {
-        self.mark("'", true, false, false);
+        self.indicator("'", true, false, false);
         let mut at = 0;
         for piece in scalar::words(text) {
             let inside = at > 0 && at + piece.len() < text.len();
             at += piece.len();
             if piece.starts_with(scalar::is_break) {
-                // One break alone would be read back as a blank, so the first one is doubled.
+                // A single line break would be read back as a space, so the first one is doubled.
                 if piece.starts_with('\n') {
                     self.line_break();
                 }
@@ -276,11 +276,11 @@ impl Emitter {
                 self.put(&piece.replace('\'', "''"));
             }
         }
-        self.mark("'", false, false, false);
+        self.indicator("'", false, false, false);
     }
 
     fn double_quoted(&mut self, text: &str, is_key: bool) {
-        self.mark("\"", true, false, false);
+        self.indicator("\"", true, false, false);
         let characters: Vec<char> = text.chars().collect();
         // Characters from `start` on are not written yet.
         let mut start = 0;
@@ -307,7 +307,7 @@ impl Emitter {
             }
         }
         self.put_run(&characters[start..]);
-        self.mark("\"", false, false, false);
+        self.indicator("\"", false, false, false);
     }
 
     fn put_run(&mut self, run: &[char]) {

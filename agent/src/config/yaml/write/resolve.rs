@@ -3,12 +3,12 @@
 use dcs_core::codec::python;
 use serde_json::Number;
 
-/// Whether a bare `text` is read back as a string, and not as a number, a boolean, a date, a null or a mark.
+/// Whether unquoted `text` is read back as a string, and not as a number, a boolean, a date, a null or a special token such as `<<`.
 pub(super) fn reads_as_string(text: &str) -> bool {
-    !(is_word(text) || is_integer(text) || is_float(text) || is_timestamp(text))
+    !(is_keyword(text) || is_integer(text) || is_float(text) || is_timestamp(text))
 }
 
-fn is_word(text: &str) -> bool {
+fn is_keyword(text: &str) -> bool {
     const BOOLEANS: [&str; 6] = ["yes", "no", "true", "false", "on", "off"];
     let usual_case = |word: &&str| {
         let mut capital = (*word).to_owned();
@@ -50,7 +50,7 @@ fn is_float(text: &str) -> bool {
     let Some((whole, fraction)) = mantissa.split_once('.') else { return false };
     let fraction_fits = fraction.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
     if whole.is_empty() {
-        // `.5`, but neither `+.5` nor `._5`.
+        // `.5` is a float, but `+.5` and `._5` are not.
         let signed = digits.len() != text.len();
         return !signed && fraction.starts_with(|c: char| c.is_ascii_digit()) && fraction_fits && exponent_fits;
     }
@@ -61,7 +61,7 @@ fn is_float(text: &str) -> bool {
     }
 }
 
-/// Splits `12:30:45` into its head and whether the rest are numbers below sixty.
+/// Splits a value such as `12:30:45` at its first colon. Returns the head and, if there is a colon, whether the other parts are below 60.
 pub(in crate::config::yaml) fn split_sexagesimal(digits: &str) -> (&str, Option<bool>) {
     let Some((head, tail)) = digits.split_once(':') else { return (digits, None) };
     let below_sixty = |part: &str| match part.as_bytes() {
@@ -84,7 +84,7 @@ fn all(text: &str, fits: impl Fn(u8) -> bool) -> bool {
     !text.is_empty() && text.bytes().all(fits)
 }
 
-/// `2024-01-01`, or a date with a time.
+/// Whether `text` is a date such as `2024-01-01`, or a date with a time.
 fn is_timestamp(text: &str) -> bool {
     let mut rest = Scanner(text);
     let day_only = text.len() == 10;
@@ -122,10 +122,10 @@ fn is_timestamp(text: &str) -> bool {
 struct Scanner<'a>(&'a str);
 
 impl Scanner<'_> {
-    /// Between `least` and `most` digits, as many as there are.
-    fn digits(&mut self, least: usize, most: usize) -> bool {
-        let count = self.0.bytes().take_while(u8::is_ascii_digit).count().min(most);
-        if count < least {
+    /// Consumes up to `max` digits. Returns `false` and consumes nothing if there are fewer than `min`.
+    fn digits(&mut self, min: usize, max: usize) -> bool {
+        let count = self.0.bytes().take_while(u8::is_ascii_digit).count().min(max);
+        if count < min {
             return false;
         }
         self.0 = &self.0[count..];
@@ -147,7 +147,7 @@ impl Scanner<'_> {
     }
 }
 
-/// A number as YAML 1.1 reads it back: a float always has a point.
+/// Formats a number so that YAML 1.1 reads it back: a float always has a decimal point.
 pub(super) fn number_text(number: &Number) -> String {
     let text = python::number(number);
     match text.split_once('e') {

@@ -5,16 +5,16 @@ use super::resolve;
 /// The context of a string.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
-    /// It is the key of a mapping, on one line with its value.
+    /// Whether the string is a mapping key on the same line as its value.
     pub key: bool,
-    /// It is inside `{}` or `[]`.
+    /// Whether the string is inside `{}` or `[]`.
     pub flow: bool,
 }
 
-/// How a string is written.
+/// The quoting style of a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// As it is.
+    /// Without quotes.
     Plain,
     /// `'like this'`.
     Single,
@@ -24,68 +24,72 @@ pub(super) enum Shape {
 
 /// Properties of a string that rule out styles.
 #[derive(Default)]
-struct Traits {
+struct Analysis {
     outer_blank: bool,
     blank_before_break: bool,
     blank_after_break: bool,
     breaks: bool,
     unprintable: bool,
-    /// Would end or begin something outside `{}` and `[]`.
-    block_mark: bool,
-    /// Would end or begin something inside `{}` and `[]`.
-    flow_mark: bool,
+    /// Whether the string contains a character that is YAML syntax outside `{}` and `[]`.
+    block_indicator: bool,
+    /// Whether the string contains a character that is YAML syntax inside `{}` and `[]`.
+    flow_indicator: bool,
 }
 
-/// Chooses the simplest shape that reads back as the same string.
+/// Chooses the simplest style that reads back as the same string.
 pub(super) fn shape(text: &str, position: Position) -> Shape {
     if text.is_empty() {
         return Shape::Single;
     }
-    let traits = examine(text);
-    let marked = if position.flow { traits.flow_mark } else { traits.block_mark };
-    let quote_free =
-        !(marked || traits.outer_blank || traits.blank_before_break || traits.blank_after_break || traits.breaks || traits.unprintable);
-    let single_quotable = !(traits.blank_before_break || traits.blank_after_break || traits.unprintable);
+    let analysis = analyze(text);
+    let has_indicator = if position.flow { analysis.flow_indicator } else { analysis.block_indicator };
+    let quote_free = !(has_indicator
+        || analysis.outer_blank
+        || analysis.blank_before_break
+        || analysis.blank_after_break
+        || analysis.breaks
+        || analysis.unprintable);
+    let single_quotable = !(analysis.blank_before_break || analysis.blank_after_break || analysis.unprintable);
     if quote_free && resolve::reads_as_string(text) {
         Shape::Plain
-    } else if single_quotable && !(position.key && traits.breaks) {
+    } else if single_quotable && !(position.key && analysis.breaks) {
         Shape::Single
     } else {
         Shape::Double
     }
 }
 
-fn examine(text: &str) -> Traits {
-    let mut traits = Traits::default();
+fn analyze(text: &str) -> Analysis {
+    let mut analysis = Analysis::default();
     if text.starts_with("---") || text.starts_with("...") {
-        traits.block_mark = true;
-        traits.flow_mark = true;
+        analysis.block_indicator = true;
+        analysis.flow_indicator = true;
     }
     let characters: Vec<char> = text.chars().collect();
     let last = characters.len() - 1;
     for (index, &character) in characters.iter().enumerate() {
         let before = index.checked_sub(1).map(|before| characters[before]);
-        let blank_before = before.is_none_or(separates);
-        let blank_after = characters.get(index + 1).copied().is_none_or(separates);
-        let (block, flow) = marks(character, index == 0, blank_before, blank_after);
-        traits.block_mark |= block;
-        traits.flow_mark |= flow;
-        traits.unprintable |= !printable(character);
+        let blank_before = before.is_none_or(is_separator);
+        let blank_after = characters.get(index + 1).copied().is_none_or(is_separator);
+        let (block, flow) = is_indicator(character, index == 0, blank_before, blank_after);
+        analysis.block_indicator |= block;
+        analysis.flow_indicator |= flow;
+        analysis.unprintable |= !printable(character);
         let outer = index == 0 || index == last;
         if character == ' ' {
-            traits.outer_blank |= outer;
-            traits.blank_after_break |= before.is_some_and(is_break);
+            analysis.outer_blank |= outer;
+            analysis.blank_after_break |= before.is_some_and(is_break);
         } else if is_break(character) {
-            traits.breaks = true;
-            traits.outer_blank |= outer;
-            traits.blank_before_break |= before == Some(' ');
+            analysis.breaks = true;
+            analysis.outer_blank |= outer;
+            analysis.blank_before_break |= before == Some(' ');
         }
     }
-    traits
+    analysis
 }
 
-/// Whether the character means something to YAML there: outside, and inside of flow collections.
-fn marks(character: char, first: bool, blank_before: bool, blank_after: bool) -> (bool, bool) {
+/// Whether the character is YAML syntax at its position: first outside, then inside flow collections.
+fn is_indicator(character: char, first: bool, blank_before: bool, blank_after: bool) -> (bool, bool) {
     match character {
         '#' | ',' | '[' | ']' | '{' | '}' | '&' | '*' | '!' | '|' | '>' | '\'' | '"' | '%' | '@' | '`' if first => (true, true),
         '-' if first => (blank_after, blank_after),
@@ -97,12 +101,12 @@ fn marks(character: char, first: bool, blank_before: bool, blank_after: bool) ->
     }
 }
 
-/// Whether it is one of YAML's line breaks.
+/// Whether the character is a YAML 1.1 line break.
 pub(super) fn is_break(character: char) -> bool {
     matches!(character, '\n' | '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 
-fn separates(character: char) -> bool {
+fn is_separator(character: char) -> bool {
     is_break(character) || matches!(character, '\0' | ' ' | '\t' | '\r')
 }
 
@@ -114,7 +118,7 @@ fn printable(character: char) -> bool {
     unicode || matches!(character, '\n' | ' '..='~')
 }
 
-/// The double-quoted escape of a character, if it needs one.
+/// Returns the double-quoted escape of a character, if it needs one.
 pub(super) fn escape(character: char) -> Option<String> {
     let short = match character {
         '\0' => '0',
@@ -146,8 +150,8 @@ pub(super) fn escape(character: char) -> Option<String> {
     Some(format!("\\{short}"))
 }
 
-/// Cuts the text into runs of blanks, runs of line breaks and runs of anything else. A single blank is its own piece, so
-/// that a line can be folded there.
+/// Splits the text into runs of spaces, runs of line breaks and runs of other characters. A single space is its own piece, so that a line
+/// can be folded there.
 pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
     let class = |character: char| match character {
         ' ' => 0,

@@ -1,21 +1,21 @@
-//! `pyyaml_cases.json` was written by PyYAML 6.0.3 itself: each entry has a value and its two texts.
+//! PyYAML 6.0.3 generated `pyyaml_cases.json`. Each entry has a value and its output in block and flow style.
 
 use serde_json::{Value, json};
 
 use super::{block, flow};
 
 #[test]
-fn every_text_is_the_one_that_pyyaml_writes() {
+fn output_matches_pyyaml() {
     let cases: Value = serde_json::from_str(include_str!("../../../../tests/fixtures/yaml/pyyaml_cases.json")).expect("the file is JSON");
     for case in cases.as_array().expect("the file is a list") {
         let value = &case["value"];
-        assert_eq!(block(value), case["block"].as_str().expect("a text"), "block form of {value}");
-        assert_eq!(flow(value), case["flow"].as_str().expect("a text"), "flow form of {value}");
+        assert_eq!(block(value), case["block"].as_str().expect("a string"), "block form of {value}");
+        assert_eq!(flow(value), case["flow"].as_str().expect("a string"), "flow form of {value}");
     }
 }
 
 #[test]
-fn a_string_that_looks_like_something_else_is_quoted() {
+fn strings_resembling_other_types_are_quoted() {
     for text in ["on", "No", "012", "1_000", "12:30:45", "2024-01-01", "~", "1.", "0x1f", "<<", ""] {
         assert_eq!(block(&json!({ "k": text })), format!("k: '{text}'\n"));
     }
