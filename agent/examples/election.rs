@@ -1,11 +1,11 @@
-//! Elects the leader of a task, on the store that a URL names. Start it under several names, and end the leader with Ctrl-C or `kill -9`:
+//! Elects the leader of a task in the store at a URL. Start it under several names, and stop the leader with Ctrl-C or `kill -9`:
 //!
 //! ```sh
 //! cargo run -p agent --example election -- etcd3://127.0.0.1:2379 alice
 //! cargo run -p agent --example election -- etcd3://127.0.0.1:2379 bob
 //! ```
 //!
-//! `etcd://`, `consul://` and `zookeeper://` work the same way. With embedded Raft, three processes are the store:
+//! `etcd://`, `consul://` and `zookeeper://` work the same way. With embedded Raft, three processes form the store themselves:
 //!
 //! ```sh
 //! nodes='raft://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003?password=a-long-random-text'
@@ -26,14 +26,14 @@ async fn main() -> Result<(), BoxError> {
     let [_, url, name] = &arguments[..] else { return Err("usage: election STORE_URL NAME".into()) };
     let store = agent::builtin_stores().open_url(url).await?;
     let election = store.election("example", name.as_str()).ttl(TTL).start()?;
-    let outcome = take_part(&election, name).await;
+    let outcome = run_candidate(&election, name).await;
     election.leave().await;
     store.close().await;
     outcome
 }
 
-/// Works whenever this process leads, until Ctrl-C.
-async fn take_part(election: &Election, name: &str) -> Result<(), BoxError> {
+/// Campaigns for leadership and runs the work while this process is the leader, until Ctrl-C.
+async fn run_candidate(election: &Election, name: &str) -> Result<(), BoxError> {
     let mut stop = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         println!("{name} campaigns");
@@ -42,7 +42,7 @@ async fn take_part(election: &Election, name: &str) -> Result<(), BoxError> {
             signal = &mut stop => return Ok(signal?),
         };
         let is_stopping = tokio::select! {
-            // `hold` drops the work before another candidate can lead.
+            // `hold` cancels the work before another candidate can become the leader.
             ended = leadership.hold(work(name, leadership.fencing_token())) => {
                 println!("{name} no longer leads: {ended:?}");
                 false
@@ -57,7 +57,7 @@ async fn take_part(election: &Election, name: &str) -> Result<(), BoxError> {
     }
 }
 
-/// The task that only one process may run at a time. A real one sends the token with each write.
+/// Runs the task that only one process may run at a time. A real task would send the fencing token with each write.
 async fn work(name: &str, fencing_token: Option<u64>) {
     loop {
         println!("{name} works with token {}", fencing_token.unwrap_or_default());

@@ -15,7 +15,7 @@ use agent::{Agent, BoxError, Ended, EngineHandle, Environment, LocalConfig, Work
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> Result<ExitCode, BoxError> {
-    // The lease guard is this program in a second process.
+    // The lease guard runs this same executable in a second process.
     agent::run_lease_guard_if_requested();
     host()
 }
@@ -32,7 +32,7 @@ async fn host() -> Result<ExitCode, BoxError> {
     // `None` if a stop was requested while the agent waited for the store.
     let Some(agent) = Agent::builder(config).lease_guard().keep_umask().start(stop.as_mut()).await? else { return Ok(ExitCode::SUCCESS) };
 
-    let job = tokio::spawn(do_where_the_primary_is(agent.handle().clone()));
+    let job = tokio::spawn(run_on_primary(agent.handle().clone()));
     // Runs until a stop is requested or the engine fails.
     let ended = agent.run(stop, |_| ()).await;
     job.abort();
@@ -42,8 +42,8 @@ async fn host() -> Result<ExitCode, BoxError> {
     })
 }
 
-/// The host's own work. The local database accepts writes while it runs.
-async fn do_where_the_primary_is(engine: EngineHandle) {
+/// Runs the host program's own work whenever the local database is the primary and accepts writes.
+async fn run_on_primary(engine: EngineHandle) {
     let mut pieces = 0;
     while engine.until_primary().await.is_ok() {
         // Dropped before the lock is released, so it never overlaps with the same loop on another node.

@@ -22,7 +22,7 @@ async fn main() -> Result<(), agent::BoxError> {
         if let Err(error) = client.switchover(Switchover::to(&preferred)).await {
             eprintln!("{preferred} cannot take over yet: {error}");
             tokio::time::sleep(Duration::from_secs(10)).await;
-            changes = client.changes(); // begins with the current topology, so an idle cluster is tried again
+            changes = client.changes(); // A new stream starts with the current topology, so the retry needs no change in the cluster.
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The certificates that a program uses, and when they expire. The log, the metrics and the cluster check share this code.
+//! Tracks the certificates that a program uses and their expiry. The log, the metrics and the cluster check share this code.
 
 mod changes;
 mod in_use;
@@ -22,17 +22,17 @@ use crate::config::LocalConfig;
 const HOUR: i64 = 60 * 60;
 const DAY: i64 = 24 * HOUR;
 
-/// The longest time between two reads of the files for the log.
-const LOG_POLL: Duration = Duration::from_secs(60);
+/// The longest interval at which `log_expiry` reads the files.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout for reading all files.
-const READ_LIMIT: Duration = Duration::from_secs(1);
-/// A file with more certificates is a bundle, not a chain.
-const LONGEST_CHAIN: usize = 4;
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// A file with more certificates than this is treated as a bundle, not as a chain.
+const MAX_CHAIN_LENGTH: usize = 4;
 
-/// What a file is used for.
+/// The purpose of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Usage {
-    /// The program's own certificate, and perhaps its chain.
+    /// The program's own certificate, optionally followed by its chain.
     Identity,
     /// Trusted CAs.
     Trust,
@@ -40,12 +40,12 @@ enum Usage {
     Key,
 }
 
-/// Certificate files.
+/// A set of certificate and key files, with the purpose of each.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Files(BTreeMap<PathBuf, Usage>);
 
 impl Files {
-    /// Those for the store and for calling agents: all that `quoratectl`, a router and a witness use.
+    /// Returns the files for connecting to the store and to agents. `quoratectl`, a router and a witness use no others.
     pub(crate) fn of_client(local: &LocalConfig) -> Self {
         let mut files = Self::default();
         if let Ok(ctl) = local.ctl() {
@@ -67,7 +67,7 @@ impl Files {
         files
     }
 
-    /// Those of an agent: also its REST API, its logins and its PostgreSQL server.
+    /// Returns the files of an agent: the client files, and those of its REST API, its database logins and its PostgreSQL server.
     pub(crate) fn of_agent(local: &LocalConfig, postgresql: &PostgresSettings) -> Self {
         let mut files = Self::of_client(local);
         if let Some(tls) = local.rest_api().ok().and_then(|(rest, _)| rest.tls) {
@@ -89,7 +89,7 @@ impl Files {
         files
     }
 
-    /// These files and `server`, the certificate that PostgreSQL reports. Files that the agent does not manage may name it.
+    /// Adds `server`, the certificate file that PostgreSQL reports. It may be set in a configuration file that the agent does not manage.
     fn with_server(mut self, server: Option<PathBuf>) -> Self {
         self.add(server, None);
         self
@@ -101,7 +101,7 @@ impl Files {
         }
     }
 
-    /// The key may be in the certificate's file.
+    /// Adds a key file. A file that also holds a certificate stays listed as a certificate.
     fn add_key(&mut self, key: Option<PathBuf>) {
         if let Some(key) = key {
             self.0.entry(key).or_insert(Usage::Key);
@@ -112,7 +112,7 @@ impl Files {
         self.0.into_keys().collect()
     }
 
-    /// Reads the files. Returns nothing if the disk does not respond.
+    /// Reads the certificate files. Returns an empty list if the read times out.
     pub(crate) async fn read(mut self) -> Vec<Certificate> {
         self.0.retain(|_, usage| *usage != Usage::Key);
         if self.0.is_empty() {
@@ -120,20 +120,21 @@ impl Files {
         }
         let read = |(path, usage): (PathBuf, Usage)| Certificate { validity: validity(&path, usage), path, in_use: None };
         let reading = tokio::task::spawn_blocking(move || self.0.into_iter().map(read).collect());
-        tokio::time::timeout(READ_LIMIT, reading).await.ok().and_then(Result::ok).unwrap_or_default()
+        tokio::time::timeout(READ_TIMEOUT, reading).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 }
 
-/// Blocks.
+/// Reads the validity period of the file at `path`. Blocks.
 fn validity(path: &Path, usage: Usage) -> Result<Range<i64>, String> {
     let all = dcs_core::tls::validities(path).map_err(|error| chain(&error))?;
-    decisive(all, usage).ok_or_else(|| format!("`{}` has no readable certificate", path.display()))
+    effective_validity(all, usage).ok_or_else(|| format!("`{}` has no readable certificate", path.display()))
 }
 
-/// A chain ends with its first certificate to expire. A bundle may keep expired roots, so its last one counts.
-fn decisive(all: Vec<Range<i64>>, usage: Usage) -> Option<Range<i64>> {
+/// Selects the validity period that stands for a whole file. A chain expires with its earliest certificate, and a short CA file with its
+/// first one. A bundle may contain expired roots, so the latest expiry is used.
+fn effective_validity(all: Vec<Range<i64>>, usage: Usage) -> Option<Range<i64>> {
     match usage {
-        _ if all.len() > LONGEST_CHAIN => all.into_iter().max_by_key(|validity| validity.end),
+        _ if all.len() > MAX_CHAIN_LENGTH => all.into_iter().max_by_key(|validity| validity.end),
         Usage::Identity => all.into_iter().min_by_key(|validity| validity.end),
         Usage::Trust => all.into_iter().next(),
         Usage::Key => None,
@@ -144,9 +145,9 @@ fn decisive(all: Vec<Range<i64>>, usage: Usage) -> Option<Range<i64>> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Certificate {
     pub(crate) path: PathBuf,
-    /// In seconds since the epoch.
+    /// The validity period in seconds since the epoch, or the error from reading the file.
     pub(crate) validity: Result<Range<i64>, String>,
-    /// The validity of the certificate that the file held before, if that one is still in use.
+    /// The validity period of the file's previous certificate, if that certificate is still in use.
     pub(crate) in_use: Option<Range<i64>>,
 }
 
@@ -154,24 +155,24 @@ pub(crate) struct Certificate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Expiry {
     pub(crate) has_expired: bool,
-    /// Names the file and the time.
+    /// A message that names the file and the expiry time.
     pub(crate) text: String,
 }
 
 impl Certificate {
-    /// The validity that ends first: that of the certificate in use, or that of the file.
+    /// Returns the validity period that ends first: that of the certificate in use, or that of the file.
     pub(crate) fn first_to_end(&self) -> Option<&Range<i64>> {
         self.validity.iter().chain(&self.in_use).min_by_key(|validity| validity.end)
     }
 
-    /// `None` unless the certificate has expired at `now`, or will soon.
+    /// Returns the expiry to report if the certificate has expired at `now`, or will soon.
     pub(crate) fn expiry(&self, now: i64) -> Option<Expiry> {
         let validity = self.first_to_end()?;
         let left = validity.end.saturating_sub(now);
         // A short-lived certificate is normally renewed after two thirds of its life.
-        let notice = (validity.end.saturating_sub(validity.start) / 4).min(30 * DAY);
+        let warning_period = (validity.end.saturating_sub(validity.start) / 4).min(30 * DAY);
         let has_expired = left <= 0;
-        if !has_expired && left >= notice {
+        if !has_expired && left >= warning_period {
             return None;
         }
         let end = jiff::Timestamp::from_second(validity.end).ok()?;
@@ -181,7 +182,7 @@ impl Certificate {
     }
 }
 
-/// How to renew the certificates of the cluster `scope`. `quoratectl reload` cannot connect once they have expired.
+/// Returns instructions for renewing the certificates of cluster `scope`. `quoratectl reload` cannot connect once they have expired.
 pub(crate) fn renewal(scope: Option<&str>) -> String {
     format!(
         "run `quorate init {} --renew` and `quorate deploy`, or else replace the certificates on each host \
@@ -190,7 +191,7 @@ pub(crate) fn renewal(scope: Option<&str>) -> String {
     )
 }
 
-/// Whether the text of an error reports an expired certificate, ours or the peer's. Errors of other agents arrive only as text.
+/// Whether `error` reports an expired certificate, local or the peer's. Errors from other agents are available only as text.
 pub(crate) fn is_about_expiry(error: &str) -> bool {
     ["certificate expired", "CertificateExpired", "certificate has expired", "certificate: Expired"]
         .iter()
@@ -214,19 +215,19 @@ pub(crate) async fn log_expiry<T>(scope: Option<String>, mut reloads: watch::Rec
         }
         let ends = certificates.iter().filter_map(|certificate| Some(certificate.validity.as_ref().ok()?.end));
         let until_next_end = ends.filter(|end| *end > now).map(|end| Duration::from_secs(end.abs_diff(now))).min();
-        let pause = until_next_end.unwrap_or(LOG_POLL).min(LOG_POLL);
+        let pause = until_next_end.unwrap_or(EXPIRY_POLL_INTERVAL).min(EXPIRY_POLL_INTERVAL);
         if matches!(tokio::time::timeout(pause, reloads.changed()).await, Ok(Err(_))) {
             return;
         }
     }
 }
 
-/// When each message was last logged.
+/// The time at which each message was last logged.
 #[derive(Debug, Default)]
 struct Reminders(BTreeMap<String, i64>);
 
 impl Reminders {
-    /// The messages to log at `now`. A warning is repeated daily, and an error hourly.
+    /// Returns the messages to log at `now`. A warning is repeated daily, and an error hourly.
     fn due(&mut self, certificates: &[Certificate], now: i64) -> Vec<Expiry> {
         let logged = std::mem::take(&mut self.0);
         let mut due = Vec::new();
@@ -267,14 +268,14 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_ends_with_its_earliest_certificate() {
-        assert_eq!(decisive(vec![0..9, 0..5], Usage::Identity), Some(0..5));
-        assert_eq!(decisive(vec![0..9, 0..5], Usage::Trust), Some(0..9));
-        assert_eq!(decisive(vec![0..1, 0..2, 0..9, 0..3, 0..4], Usage::Trust), Some(0..9));
+    fn chain_expires_with_its_earliest_certificate() {
+        assert_eq!(effective_validity(vec![0..9, 0..5], Usage::Identity), Some(0..5));
+        assert_eq!(effective_validity(vec![0..9, 0..5], Usage::Trust), Some(0..9));
+        assert_eq!(effective_validity(vec![0..1, 0..2, 0..9, 0..3, 0..4], Usage::Trust), Some(0..9));
     }
 
     #[test]
-    fn every_configured_certificate_of_an_agent_is_found() {
+    fn agent_files_include_every_configured_certificate() {
         let rest = json!({"listen": "127.0.0.1:8008", "connect_address": "a:8008", "certfile": "/rest", "cafile": "/rest-ca"});
         let local = LocalConfig::empty()
             .with_setting(&["restapi"], rest)

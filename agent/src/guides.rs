@@ -5,7 +5,7 @@
 //! The guides also link to the operator's manual, which is not part of this documentation. It is in the repository's `docs` directory.
 
 // The files are symbolic links to pages of the manual, without an extension so that Markdown tools skip them.
-// Markdown uses the first definition of a link, so these replace the relative ones there.
+// Markdown uses the first definition of a link, so the definitions below override the relative links in those pages.
 
 /// [control]: crate::guides::control
 /// [stores]: crate::guides#the-manual

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Set only if this program has the command line of `quorate`. A program that embeds the agent may not.
+/// The program's path. It is set only if the program has the subcommands of `quorate`, which a program that embeds the agent may lack.
 static WITH_SUBCOMMANDS: OnceLock<Option<PathBuf>> = OnceLock::new();
 
 /// Records that this program has the subcommands of `quorate`. Call it at the start, before a package update replaces the file.
@@ -11,12 +11,12 @@ pub(crate) fn note_subcommands() {
     WITH_SUBCOMMANDS.get_or_init(installed_path);
 }
 
-/// This program, if it has the subcommands of `quorate`.
+/// Returns the path of this program, if it has the subcommands of `quorate`.
 pub(crate) fn with_subcommands() -> Option<&'static Path> {
     WITH_SUBCOMMANDS.get()?.as_deref()
 }
 
-/// The path by which this program was started. It may be a symbolic link that an installation repoints.
+/// Returns the path by which this program was started. It may be a symbolic link that an installation points to a new binary.
 pub(crate) fn installed_path() -> Option<PathBuf> {
     let running = std::env::current_exe().ok()?;
     let name = PathBuf::from(std::env::args_os().next()?);

@@ -36,7 +36,7 @@ use crate::rest::{self, RestError, RestServer};
 use crate::telemetry::LogHandle;
 use crate::volumes::{member_file, reserve};
 
-/// Why an agent could not start.
+/// The reason why an agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration cannot be used.
@@ -78,8 +78,8 @@ impl Agent {
     /// Starts an agent: waits for the store, adopts a running PostgreSQL, opens the REST API and starts the HA loop. `stop` cancels the
     /// wait. Sets the process umask to the one that PostgreSQL needs.
     ///
-    /// There is no lease guard, whatever is configured: see [`Agent::start_guarded`]. An agent of the same data directory that is still
-    /// shutting down in this process finishes first.
+    /// It starts no lease guard, regardless of the configuration: see [`Agent::start_guarded`]. If an agent of the same data directory is
+    /// still shutting down in this process, the start waits for it to finish.
     ///
     /// # Errors
     ///
@@ -103,7 +103,7 @@ impl Agent {
         Self::builder(local).lease_guard().start(stop).await
     }
 
-    /// Prepares an agent with other stores, or one that leaves the umask alone. By default it starts as with [`Agent::start`].
+    /// Returns a builder, for example to use other stores or to keep the umask. By default the agent starts as with [`Agent::start`].
     pub fn builder(local: LocalConfig) -> AgentBuilder {
         AgentBuilder { local, store: None, lease_guard: false, keep_umask: false, process: Process { on_waiting: || (), upgrader: None } }
     }
@@ -154,16 +154,16 @@ impl Agent {
         });
         let restrict = if keep_umask { umask::restrict_children } else { umask::restrict };
         restrict(&effective.postgresql.data_dir);
-        let begun = tokio::select! {
+        let outcome = tokio::select! {
             biased;
             () = stop => Ok(None),
-            begun = Self::begin(dcs, raft, clock, Arc::clone(&settings), effective, watched, guarded, process) => begun.map(Some),
+            outcome = Self::start_components(dcs, raft, clock, Arc::clone(&settings), effective, watched, guarded, process) => outcome.map(Some),
         };
-        let Ok(Some((running, link))) = begun else {
+        let Ok(Some((running, link))) = outcome else {
             // The caller may retry, which needs the embedded Raft node's files and address.
             drop(started);
             let _ = task.await;
-            return begun.map(|_| None);
+            return outcome.map(|_| None);
         };
         let (rest, reloads) = (Arc::clone(&running.rest), link.reloads.clone());
         let client = Client::of_agent(running.handle.clone(), Arc::clone(&running.peers));
@@ -173,9 +173,9 @@ impl Agent {
         Ok(Some(Self { handle, client, lifetime, task, rest, settings, reloads }))
     }
 
-    /// The startup steps after the store is open.
+    /// Runs the startup steps that follow the opening of the store.
     #[expect(clippy::too_many_arguments, reason = "each is the result of an earlier step")]
-    async fn begin(
+    async fn start_components(
         dcs: Arc<dyn Dcs>,
         raft: Option<stores::RaftNode>,
         clock: Arc<dyn Clock>,
@@ -241,7 +241,7 @@ impl Agent {
         let in_use = Arc::clone(&certificates.in_use);
         let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone(), Arc::clone(&operator), in_use);
         let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, timeouts, handle.clone(), Arc::clone(&peers) as _, raft).await?);
-        // Routers retry twice a second. One in this process has to open the store first.
+        // Routers retry twice a second. A router in this process needs longer, because it has to open the store first.
         let has_router = settings.local().router().is_ok_and(|router| router.is_some());
         handle.routers().await_calls(Duration::from_millis(if has_router { 5000 } else { 1500 }));
         let (engine, operator) = (tokio::spawn(engine.run()), OperatorTask::start(operator));
@@ -265,17 +265,18 @@ impl Agent {
         ))
     }
 
-    /// A handle to the engine. A clone keeps the agent running after the `Agent` is dropped, but not after [`Agent::run`] is cancelled.
+    /// Returns a handle to the engine. A clone keeps the agent running after the `Agent` is dropped, but not after [`Agent::run`] is
+    /// cancelled.
     pub fn handle(&self) -> &EngineHandle {
         &self.handle
     }
 
-    /// A client that controls this agent's cluster, with the agent's store and credentials. It does not keep the agent running.
+    /// Returns a client that controls this agent's cluster, with the agent's store and credentials. It does not keep the agent running.
     pub fn client(&self) -> Client {
         self.client.clone()
     }
 
-    /// Adds the queue length of `log` to the status when it is high.
+    /// Makes the REST status include the queue length of `log` whenever the queue is long.
     pub fn show_log_queue(&self, log: LogHandle) {
         self.rest.show_log_queue(log);
     }
@@ -292,7 +293,7 @@ impl Agent {
         mut reloaded: impl FnMut(&LocalConfig) + Send,
     ) -> impl Future<Output = Ended> + Send {
         let Self { handle, lifetime, mut task, settings, mut reloads, .. } = self;
-        // Created at once, because the future may be dropped before it is polled.
+        // Created outside the future, which may be dropped before it is polled.
         let stopper = StopOnDrop(lifetime);
         async move {
             let (_owner, mut stop) = (handle, std::pin::pin!(stop));
@@ -310,7 +311,7 @@ impl Agent {
     }
 }
 
-/// Reads everything that a start reads from the configuration and its files, without opening the store or touching PostgreSQL.
+/// Validates the configuration and its files as a start would, without opening the store or touching PostgreSQL.
 pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartError> {
     local.router()?;
     stores::check(&local.store()?)?;
@@ -324,8 +325,8 @@ pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartE
     read.map(drop).map_err(|error| StartError::Refused(error.to_string()))
 }
 
-/// Starts the engine of a Raft node. The first node waits for a majority, and the deployment tool may be waiting for the first. So after
-/// a moment it answers `/liveness` and calls `on_waiting`.
+/// Starts the engine of a Raft node. The first node waits for a majority, while the deployment tool may be waiting for that node before it
+/// starts the others. So after two seconds this serves `/liveness` and calls `on_waiting`.
 async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, timeouts: RestTimeouts, on_waiting: fn()) -> Result<(), String> {
     let mut starting = std::pin::pin!(engine.start());
     if let Ok(started) = tokio::time::timeout(Duration::from_secs(2), &mut starting).await {
@@ -335,7 +336,7 @@ async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, timeouts: 
         let placeholder = rest::Placeholder::start(rest, timeouts).await;
         placeholder.inspect(|_| on_waiting()).inspect_err(|error| tracing::warn!("{}", chain(error)))
     };
-    // The engine goes on meanwhile: it may have to stop an abandoned primary in time.
+    // The engine keeps starting in the meantime, because it may have to stop an abandoned primary in time.
     let (placeholder, started) = tokio::join!(listen, starting);
     if let Ok(placeholder) = placeholder {
         placeholder.stop().await;
@@ -343,7 +344,8 @@ async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, timeouts: 
     started
 }
 
-/// Logs the expiry of the agent's certificates until the result is dropped. An expired one may be why the agent waits for the store.
+/// Logs the expiry of the agent's certificates until the returned set is dropped. It starts early, because an expired certificate may be
+/// the reason why the agent cannot reach the store.
 fn start_expiry_log(handle: &EngineHandle, settings: Arc<AgentSettings>, reloads: watch::Receiver<u64>) -> JoinSet<()> {
     let scope = handle.snapshot().settings.scope.clone();
     let snapshots = handle.subscribe();
@@ -353,7 +355,7 @@ fn start_expiry_log(handle: &EngineHandle, settings: Arc<AgentSettings>, reloads
     task
 }
 
-/// The client for calling other agents.
+/// Builds the HTTP client for requests to other agents.
 async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
     HttpClientSettings::for_peers(ctl).load().await
 }

@@ -1,4 +1,4 @@
-//! Notices that files were replaced, as by cert-manager or certbot. It costs one `stat` for each file and period.
+//! Detects that files were replaced, for example by cert-manager or certbot. This costs one `stat` per file and period.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 /// The time between two checks of the files.
 pub(crate) const PERIOD: Duration = Duration::from_secs(10);
-/// How long changed files must stay the same before they count. A certificate and its key are often written one after the other.
-const SETTLING: Duration = Duration::from_millis(500);
+/// How long changed files must stay the same before the change is reported. A certificate and its key are often written separately.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// Identifies a version of a file. A new link target has another inode, and no program can preserve the time of the last status change.
+/// Identifies a version of a file. A new link target has a different inode, and no program can preserve the status change time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Version {
     inode: u64,
@@ -19,19 +19,19 @@ struct Version {
 }
 
 impl Version {
-    /// Follows symbolic links. `None` if the file is missing. Blocks.
+    /// Returns the version of the file at `path`, or `None` if it is missing. Follows symbolic links. Blocks.
     fn of(path: &Path) -> Option<Self> {
         let file = path.metadata().ok()?;
         Some(Self { inode: file.ino(), length: file.len(), changed_at: (file.ctime(), file.ctime_nsec()) })
     }
 }
 
-/// Files as of the last check.
+/// The version of each watched file at the last check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes(BTreeMap<PathBuf, Option<Version>>);
 
 impl Changes {
-    /// Starts from the files as they are now. Call it before they are loaded, so that no change is missed.
+    /// Records the current versions of `paths`. Call it before the files are loaded, so that no change is missed.
     pub(crate) async fn of(paths: Vec<PathBuf>) -> Self {
         if paths.is_empty() {
             return Self::default();
@@ -40,7 +40,7 @@ impl Changes {
         Self(tokio::task::spawn_blocking(move || paths.into_iter().map(stat).collect()).await.unwrap_or_default())
     }
 
-    /// Whether any of `paths` has changed since the last check. A path that is new to the list has not. Cancel safe.
+    /// Whether any of `paths` has changed since the last check. A path that is new to the list counts as unchanged. Cancel safe.
     pub(crate) async fn check(&mut self, paths: Vec<PathBuf>) -> bool {
         let now = Self::of(paths).await;
         let has_changed = now.0.iter().any(|(path, version)| self.0.get(path).is_some_and(|known| known != version));
@@ -48,12 +48,12 @@ impl Changes {
         has_changed
     }
 
-    /// Like [`Changes::check`], but leaves files that are still being written to the next check. Cancel safe.
+    /// Like [`Changes::check`], but defers the result to the next check if the files are still being written. Cancel safe.
     pub(crate) async fn check_settled(&mut self, paths: Vec<PathBuf>) -> bool {
         let mut now = self.clone();
         let has_changed = now.check(paths.clone()).await;
         if has_changed {
-            tokio::time::sleep(SETTLING).await;
+            tokio::time::sleep(SETTLE_TIME).await;
             if now.check(paths).await {
                 return false;
             }
@@ -80,7 +80,7 @@ mod tests {
 
     /// Kubernetes swaps a link to a directory. The new file may have the length and the modification time of the old one.
     #[tokio::test]
-    async fn swapped_link_is_a_change_and_a_read_is_none() {
+    async fn swapped_symlink_counts_as_change_but_read_does_not() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
         for version in ["old", "new"] {
@@ -92,7 +92,7 @@ mod tests {
         symlink("data/crt", at("crt")).unwrap();
         let mut changes = Changes::of(vec![at("crt")]).await;
         fs::read(at("crt")).unwrap();
-        assert!(!changes.check(vec![at("crt"), at("key")]).await, "a file that is new to the list is no change");
+        assert!(!changes.check(vec![at("crt"), at("key")]).await, "a file that is new to the list must not count as changed");
 
         symlink("new", at("next")).unwrap();
         fs::rename(at("next"), at("data")).unwrap();

@@ -1,4 +1,5 @@
-//! Finds out by a handshake which certificate PostgreSQL presents. It reports files that it could not load only in its log.
+//! Determines with a TLS handshake which certificate PostgreSQL presents. The server reports a failure to load its files only in its
+//! log.
 
 use std::ops::Range;
 use std::path::Path;
@@ -11,20 +12,20 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The timeout of a comparison.
-const LIMIT: Duration = Duration::from_secs(1);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// PostgreSQL's `SSLRequest` message.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
-/// Which certificate a server presents.
+/// The certificate that a server presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Presented {
-    /// The one in the file.
+    /// The certificate in the file.
     File,
-    /// One with this other validity.
+    /// A different certificate, with this validity period.
     Other(Range<i64>),
 }
 
-/// Compares the certificate of the server at `address` with that in `file`. `None` if either is not available.
+/// Compares the certificate of the server at `address` with that in `file`. Returns `None` if either is unavailable.
 pub(super) async fn compare(address: &ServerAddress, file: &Path) -> Option<Presented> {
     let file = file.to_owned();
     let compared = async {
@@ -32,10 +33,11 @@ pub(super) async fn compare(address: &ServerAddress, file: &Path) -> Option<Pres
         let presented = presented_validity(address).await?;
         Some(if on_disk.first() == Some(&presented) { Presented::File } else { Presented::Other(presented) })
     };
-    tokio::time::timeout(LIMIT, compared).await.ok()?
+    tokio::time::timeout(COMPARE_TIMEOUT, compared).await.ok()?
 }
 
-/// Needs no login and no free connection slot, and leaves nothing in the server's log.
+/// Returns the validity period of the server's certificate. The handshake needs no login and no free connection slot, and adds nothing to
+/// the server's log.
 async fn presented_validity(address: &ServerAddress) -> Option<Range<i64>> {
     let host = match address.hosts.first()?.as_str() {
         "*" | "0.0.0.0" => "127.0.0.1",

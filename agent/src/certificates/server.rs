@@ -1,6 +1,6 @@
-//! Has PostgreSQL load its certificate files when they change.
+//! Makes PostgreSQL reload its certificate files when they change.
 //!
-//! The server keeps its previous certificate if the new files are unusable, as while the key does not match yet.
+//! The server keeps its previous certificate if the new files are unusable, for example while the key does not match yet.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use super::changes::{Changes, PERIOD};
 use super::in_use::InUse;
 use super::presented::{Presented, compare};
 
-/// The timeout of the query.
-const LIMIT: Duration = Duration::from_secs(1);
-/// How long the names of the files are reused. `ALTER SYSTEM` can change them without the agent.
+/// The timeout of the query for the file names.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the file names are cached. `ALTER SYSTEM` can change them without the agent's knowledge.
 const NAMES_LIFETIME: Duration = Duration::from_secs(3600);
-/// The same after a failed query.
-const RETRY: Duration = Duration::from_secs(60);
+/// How long the file names are cached after a failed query.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The server's files according to the agent's own settings.
+/// Returns the server's TLS files according to the agent's own settings.
 fn configured_files(postgresql: &PostgresSettings) -> TlsFiles {
     let parameter =
         |name: &str| postgresql.parameters.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str());
@@ -39,7 +39,7 @@ fn configured_files(postgresql: &PostgresSettings) -> TlsFiles {
     files
 }
 
-/// The names of the server's files, and what they were read for.
+/// The cached names of the server's TLS files, with the server start and the settings for which they are valid.
 struct Names {
     files: TlsFiles,
     running_since: Moment,
@@ -75,10 +75,10 @@ impl Watcher {
         let names = match self.names.take() {
             Some(names) if names.are_current(local.since, &settings) => names,
             former => {
-                let queried = handle.postgres().tls_files(Deadline::after(LIMIT)).await;
-                let valid_until = Deadline::after(if queried.is_some() { NAMES_LIFETIME } else { RETRY });
+                let queried = handle.postgres().tls_files(Deadline::after(QUERY_TIMEOUT)).await;
+                let valid_until = Deadline::after(if queried.is_some() { NAMES_LIFETIME } else { RETRY_INTERVAL });
                 let known = former.map(|former| former.files).unwrap_or_default();
-                // New files may be the reason why the agent cannot log in.
+                // The query may have failed because the new files prevent the agent from logging in.
                 let files = queried
                     .unwrap_or_else(|| if known.certificate.is_some() { known.clone() } else { configured_files(&settings.postgresql) });
                 in_use.set_server_file(files.certificate.as_deref());
@@ -93,7 +93,7 @@ impl Watcher {
         };
         self.needs_reload |= self.changes.check_settled(names.paths()).await;
         self.names = Some(names);
-        // In maintenance mode an operator may be editing the other files that a reload reads.
+        // In maintenance mode, an operator may be editing other configuration files, which a reload would also apply.
         if self.needs_reload && !handle.snapshot().is_paused() {
             tracing::info!("the certificate files of PostgreSQL have changed: reloading the server");
             handle.postgres().nudge().await;

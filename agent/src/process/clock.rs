@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_alarm_completes_at_its_moment_and_at_once_for_a_past_one() {
+    async fn alarm_fires_on_time_or_immediately_if_overdue() {
         let at = AlarmClock.now() + Duration::from_millis(20);
         for _ in 0..2 {
             tokio::time::timeout(Duration::from_secs(60), AlarmClock.alarm(at).unwrap()).await.unwrap();

@@ -13,7 +13,7 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 /// The signals forwarded to the agent.
-const PASSED_ON: [Signal; 7] =
+const FORWARDED_SIGNALS: [Signal; 7] =
     [Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGINT, Signal::SIGABRT, Signal::SIGTERM];
 
 /// Whether this process is PID 1.
@@ -44,23 +44,23 @@ pub fn run_this_program_in_a_child() -> io::Result<u8> {
         command.arg0(name);
     }
     command.args(arguments);
-    look_after(command)
+    supervise(command)
 }
 
-fn passed_on() -> SigSet {
+fn forwarded_signals() -> SigSet {
     let mut signals = SigSet::empty();
-    PASSED_ON.into_iter().for_each(|signal| signals.add(signal));
+    FORWARDED_SIGNALS.into_iter().for_each(|signal| signals.add(signal));
     signals
 }
 
-fn look_after(mut command: Command) -> io::Result<u8> {
-    let signals = passed_on();
+fn supervise(mut command: Command) -> io::Result<u8> {
+    let signals = forwarded_signals();
     // Block before spawning, so that no signal is lost. The child unblocks them with [`receive_signals`].
     signals.thread_block()?;
     let child = Pid::from_raw(command.spawn()?.id().cast_signed());
     std::thread::spawn(move || {
         while let Ok(signal) = signals.wait() {
-            // It may have ended just now.
+            // The child may have just exited.
             let _ = kill(child, signal);
         }
     });
@@ -78,58 +78,58 @@ fn look_after(mut command: Command) -> io::Result<u8> {
 mod tests {
     use super::*;
 
-    /// Runs the test `name` again as process 1; its exit status.
-    fn again_as_first_process(name: &str) -> Option<i32> {
+    /// Runs the test `name` again as PID 1 and returns its exit status.
+    fn rerun_as_pid1(name: &str) -> Option<i32> {
         if !nix::unistd::geteuid().is_root() {
             not_run::this_test("only root can create a PID namespace");
             return None;
         }
-        // In the program every thread has them blocked; the harness has begun threads before.
-        passed_on().thread_block().unwrap();
-        let mut first = Command::new("unshare");
-        first.args(["--pid", "--fork", "--mount-proc"]).arg(std::env::current_exe().unwrap());
-        first.args(["--exact", &format!("process::pid1::tests::{name}"), "--nocapture"]);
-        first.status().expect("unshare is there").code()
+        // In the real program every thread blocks these signals. The test harness starts threads earlier, so they must inherit the mask.
+        forwarded_signals().thread_block().unwrap();
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--pid", "--fork", "--mount-proc"]).arg(std::env::current_exe().unwrap());
+        unshare.args(["--exact", &format!("process::pid1::tests::{name}"), "--nocapture"]);
+        unshare.status().expect("unshare should be installed").code()
     }
 
-    fn look_after_shell(script: &str) -> ! {
+    fn supervise_shell(script: &str) -> ! {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        std::process::exit(look_after(command).map_or(2, i32::from));
+        std::process::exit(supervise(command).map_or(2, i32::from));
     }
 
     /// Must hold: P22-3
     #[test]
-    fn whoever_has_lost_its_parent_is_reaped_and_the_childs_exit_status_is_ours() {
+    fn pid1_reaps_orphans_and_returns_child_exit_status() {
         if is_this() {
-            // The inner shell has ended before its child does, whose number is gone once it is reaped.
-            look_after_shell(
+            // The inner shell exits before its child, which becomes an orphan. The orphan's PID leaves `/proc` once it is reaped.
+            supervise_shell(
                 "orphan=$(sh -c 'sleep 0.1 >/dev/null & echo $!'); \
                  for i in $(seq 300); do [ -e /proc/$orphan ] || exit 7; sleep 0.1; done; exit 1",
             );
         }
-        if let Some(status) = again_as_first_process("whoever_has_lost_its_parent_is_reaped_and_the_childs_exit_status_is_ours") {
-            assert_eq!(status, 7, "1: a zombie was left; 2: no child was started");
+        if let Some(status) = rerun_as_pid1("pid1_reaps_orphans_and_returns_child_exit_status") {
+            assert_eq!(status, 7, "status 1 means that a zombie was left, and 2 that no child was started");
         }
     }
 
     #[test]
-    fn the_child_gets_the_signals_that_are_sent_to_process_1() {
-        const NAME: &str = "the_child_gets_the_signals_that_are_sent_to_process_1";
+    fn pid1_forwards_signals_to_child() {
+        const NAME: &str = "pid1_forwards_signals_to_child";
         if is_this() {
             let mut command = Command::new(std::env::current_exe().unwrap());
             command.args(["--exact", &format!("process::pid1::tests::{NAME}"), "--nocapture"]).env("CHILD_OF_FIRST_PROCESS", "1");
-            std::process::exit(look_after(command).map_or(2, i32::from));
+            std::process::exit(supervise(command).map_or(2, i32::from));
         }
         if std::env::var_os("CHILD_OF_FIRST_PROCESS").is_some() {
             receive_signals().unwrap();
-            // Process 1 waits for signals in a thread that may not have begun yet; they wait for it.
+            // The forwarding thread of PID 1 may not have started yet. The signal stays pending until it has.
             kill(Pid::from_raw(1), Signal::SIGTERM).unwrap();
             std::thread::park_timeout(std::time::Duration::from_secs(30));
             std::process::exit(3);
         }
-        if let Some(status) = again_as_first_process(NAME) {
-            assert_eq!(status, 128 + Signal::SIGTERM as i32, "3: the signal did not come");
+        if let Some(status) = rerun_as_pid1(NAME) {
+            assert_eq!(status, 128 + Signal::SIGTERM as i32, "status 3 means that the child did not receive the signal");
         }
     }
 }

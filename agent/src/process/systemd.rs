@@ -2,25 +2,25 @@
 
 use sd_notify::NotifyState;
 
-/// The main loop is about to start, or a reload is done.
+/// Notifies systemd that the main loop is about to start, or that a reload has finished.
 pub fn ready() {
-    tell(&[NotifyState::Ready]);
+    notify(&[NotifyState::Ready]);
 }
 
-/// A reload has begun.
+/// Notifies systemd that a reload has begun.
 pub fn reloading() {
     match NotifyState::monotonic_usec_now() {
-        Ok(now) => tell(&[NotifyState::Reloading, now]),
+        Ok(now) => notify(&[NotifyState::Reloading, now]),
         Err(error) => tracing::debug!("cannot read the monotonic clock: {error}"),
     }
 }
 
-/// Shutdown has begun.
+/// Notifies systemd that shutdown has begun.
 pub fn stopping() {
-    tell(&[NotifyState::Stopping]);
+    notify(&[NotifyState::Stopping]);
 }
 
-fn tell(state: &[NotifyState<'_>]) {
+fn notify(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::debug!("cannot notify systemd: {error}");
     }

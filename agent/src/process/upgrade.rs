@@ -1,7 +1,7 @@
-//! Replaces the running agent by the installed binary, in the same process.
+//! Replaces the running agent with the installed binary, in the same process.
 //!
-//! To the new program this is an agent restart after a crash: it adopts PostgreSQL and the leader lock. The old lease guard stays armed until
-//! the new one takes over, so the upgrade is as safe as such a restart at any moment. The checks here only avoid an outage.
+//! The new program starts as it would after a crash of the agent: it adopts PostgreSQL and the leader lock. The old lease guard stays armed
+//! until the new one takes over, so an upgrade at any moment is as safe as such a restart. The checks here only prevent an outage.
 
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStringExt as _;
@@ -22,20 +22,20 @@ use tokio::sync::{Mutex, watch};
 use crate::config::LocalConfig;
 use crate::telemetry::LogHandle;
 
-/// The parts of the identity that a reload can change.
+/// The keys of the identity that a reload can change.
 pub(crate) const STORE: &str = "store";
 pub(crate) const LISTEN: &str = "restapi.listen";
 
-/// The option with which a binary checks the configuration and prints its [`description`].
+/// The command-line option that makes a binary check the configuration and print its [`description`].
 const CHECK: &str = "--upgrade-check";
-/// How long the new binary may take for that.
-const CHECK_LIMIT: Duration = Duration::from_secs(30);
-/// How long the response and the last log lines get to leave the process.
-const FLUSH: Duration = Duration::from_millis(100);
-/// The number of characters that are kept of the new binary's error.
-const LONGEST_ERROR: usize = 2000;
+/// The timeout for the new binary's check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before the exec, so that the REST response and the last log lines can be written.
+const FLUSH_DELAY: Duration = Duration::from_millis(100);
+/// The maximum number of characters that are kept from the new binary's error output.
+const MAX_ERROR_LENGTH: usize = 2000;
 
-/// Why the running agent stays.
+/// The reason why an upgrade was refused.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("{0}; try again later")]
@@ -44,7 +44,7 @@ pub(crate) enum Refusal {
     Rejected { program: PathBuf, reason: String },
 }
 
-/// The settings that the next agent must have in common with this one. Later versions compare them too, so their form must not change.
+/// Returns the settings that must be equal in the old and the new agent. Later versions compare them too, so the format must not change.
 fn identity(local: &LocalConfig) -> Map<String, Value> {
     let tree = Value::Object(local.tree().clone());
     let store = local.store().ok().map(|store| json!([store.section, tree[store.section]]));
@@ -59,7 +59,7 @@ fn identity(local: &LocalConfig) -> Map<String, Value> {
     node.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-/// The output of [`CHECK`]. It contains the store's credentials.
+/// Returns the output of [`CHECK`], which contains the store's credentials.
 pub(crate) fn description(local: &LocalConfig) -> Value {
     json!({"version": env!("CARGO_PKG_VERSION"), "node": identity(local)})
 }
@@ -82,7 +82,7 @@ impl std::fmt::Debug for Upgrader {
 }
 
 impl Upgrader {
-    /// Notes where this program is installed. Call it at start, before the file is replaced. Blocks.
+    /// Records where this program is installed. Call it at startup, before the file is replaced. Blocks.
     pub(crate) fn new(local: &LocalConfig, log: LogHandle) -> Option<Self> {
         Some(Self {
             program: crate::program::installed_path()?,
@@ -92,44 +92,44 @@ impl Upgrader {
         })
     }
 
-    /// A reload has applied [`STORE`] or [`LISTEN`] from `local`.
+    /// Records that a reload has applied [`STORE`] or [`LISTEN`] from `local`.
     pub(crate) fn applied(&self, key: &str, local: &LocalConfig) {
         self.identity.send_modify(|known| known.iter_mut().for_each(|known| known.extend(identity(local).remove_entry(key))));
     }
 
-    /// Prevents upgrades, which would make the process forget a stop signal.
+    /// Prevents upgrades during shutdown, because the new program would not know about the stop signal.
     pub(crate) fn shut_down(&self) {
         self.identity.send_replace(None);
     }
 
-    /// Checks the installed binary, and returns its version. The process then executes it in a moment.
+    /// Checks the installed binary and returns its version. A background task executes the binary shortly afterwards.
     pub(crate) async fn start(&self, handle: &EngineHandle) -> Result<String, Refusal> {
         let running = Arc::clone(&self.running).try_lock_owned().map_err(|_| Refusal::Busy("an upgrade is in progress".to_owned()))?;
         let version = self.check().await.map_err(|reason| Refusal::Rejected { program: self.program.clone(), reason })?;
-        renew(handle).await.and_then(|()| is_idle(handle)).map_err(Refusal::Busy)?;
+        renew_lease(handle).await.and_then(|()| ensure_idle(handle)).map_err(Refusal::Busy)?;
         tracing::info!("upgrading the agent in place to {} (version {version})", self.program.display());
         let (Self { program, log, identity, .. }, handle) = (self.clone(), handle.clone());
         tokio::spawn(async move {
             let _running = running;
-            tokio::time::sleep(FLUSH).await;
+            tokio::time::sleep(FLUSH_DELAY).await;
             if log.queue_state().waiting > 0 {
-                tokio::time::sleep(FLUSH).await;
+                tokio::time::sleep(FLUSH_DELAY).await;
             }
-            let stays = identity.borrow().as_ref().map(drop).ok_or_else(|| "the agent is shutting down".to_owned());
-            let reason = stays.and_then(|()| is_idle(&handle)).map_or_else(|busy| busy, |()| execute(&program));
+            let may_upgrade = identity.borrow().as_ref().map(drop).ok_or_else(|| "the agent is shutting down".to_owned());
+            let reason = may_upgrade.and_then(|()| ensure_idle(&handle)).map_or_else(|busy| busy, |()| execute(&program));
             tracing::error!("the upgrade failed, and this agent keeps running: {reason}");
         });
         Ok(version)
     }
 
-    /// Has the installed binary read the configuration, and returns its version.
+    /// Runs the installed binary to check the configuration, and returns its version.
     async fn check(&self) -> Result<String, String> {
         let mut command = tokio::process::Command::new(&self.program);
         command.arg(CHECK).args(std::env::args_os().skip(1)).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(CHECK_LIMIT, command.output()).await;
+        let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await;
         let output = output.map_err(|_| format!("`{CHECK}` did not finish in time"))?.map_err(|error| error.to_string())?;
         if !output.status.success() {
-            let error: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(LONGEST_ERROR).collect();
+            let error: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(MAX_ERROR_LENGTH).collect();
             return Err(if error.is_empty() { output.status.to_string() } else { error });
         }
         let theirs: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -144,20 +144,21 @@ impl Upgrader {
     }
 }
 
-/// Runs a cycle, so that the new agent starts with a full lease.
-async fn renew(handle: &EngineHandle) -> Result<(), String> {
-    let (asked, mut snapshots) = (handle.clock().now(), handle.subscribe());
+/// Runs an HA cycle, so that the new agent starts with a full lease.
+async fn renew_lease(handle: &EngineHandle) -> Result<(), String> {
+    let (requested_at, mut snapshots) = (handle.clock().now(), handle.subscribe());
     let deadline = Deadline::after(handle.snapshot().settings.global.retry_timeout);
     handle.wake();
-    let cycle = snapshots.wait_for(|snapshot| snapshot.view_loaded_at.is_some_and(|at| at >= asked) && snapshot.next_run > asked);
+    let cycle =
+        snapshots.wait_for(|snapshot| snapshot.view_loaded_at.is_some_and(|at| at >= requested_at) && snapshot.next_run > requested_at);
     match deadline.bound("a cycle", async { cycle.await.is_ok() }).await {
         Ok(true) => Ok(()),
         _ => Err("the store does not respond".to_owned()),
     }
 }
 
-/// Fails if a restart of the agent would interrupt or forget something.
-fn is_idle(handle: &EngineHandle) -> Result<(), String> {
+/// Fails if a restart of the agent would interrupt an operation or lose in-memory state.
+fn ensure_idle(handle: &EngineHandle) -> Result<(), String> {
     let (snapshot, state) = (handle.snapshot(), handle.postgres().local().state);
     let view = snapshot.view.as_ref().ok_or("the store does not respond")?;
     let is_due = |key: &dcs_core::model::FailoverKey| !key.request.is_empty() && key.request.scheduled_at.is_none();
@@ -171,13 +172,13 @@ fn is_idle(handle: &EngineHandle) -> Result<(), String> {
     })
 }
 
-/// Executes `program` with this process's arguments. Returns only with an error, and then has changed nothing.
+/// Executes `program` with this process's arguments. Returns only on failure, with the error, and leaves the process unchanged.
 fn execute(program: &Path) -> String {
     let text = |text: OsString| CString::new(text.into_vec()).unwrap_or_default();
     let arguments: Vec<CString> = std::env::args_os().map(text).collect();
-    // The new agent takes the umask that it starts with for files outside the data directory.
+    // The new agent uses its initial umask for files outside the data directory, so restore the inherited one.
     let restricted = nix::sys::stat::umask(Mode::from_bits_truncate(umask::inherited()));
-    // A reload request would kill the new program before it has a handler. Blocked, it stays pending.
+    // SIGHUP would kill the new program before it installs a handler. A blocked signal stays pending instead.
     let hangup = SigSet::from(Signal::SIGHUP);
     let Err(error) = hangup.thread_block().and_then(|()| nix::unistd::execv(&text(program.into()), &arguments));
     let _ = hangup.thread_unblock();

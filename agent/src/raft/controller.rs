@@ -8,13 +8,13 @@ use dcs_raft::Node;
 
 use crate::config::{ConfigError, KeyError, LocalConfig, stores};
 
-/// Why a witness could not start.
+/// The reason why a witness could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ControllerError {
     /// There is no `raft` section.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The section cannot be used, or its files or addresses cannot.
+    /// The `raft` section is invalid, or its files or addresses cannot be used.
     #[error(transparent)]
     Raft(#[from] KeyError),
 }
@@ -47,7 +47,7 @@ impl RaftController {
         Ok(Self { local, node })
     }
 
-    /// The node.
+    /// Returns the Raft node.
     pub fn node(&self) -> &Node {
         &self.node
     }
@@ -58,7 +58,7 @@ impl RaftController {
         let read = self.local.read_again();
         read.iter().flatten().for_each(LocalConfig::log_repeated_keys);
         match read {
-            Ok(Some(local)) => match secrets_of(&local, &self.node).await {
+            Ok(Some(local)) => match reload_secrets(&local, &self.node).await {
                 Ok(()) => {
                     local.log_warnings_about("`raft.");
                     self.local = local;
@@ -74,7 +74,7 @@ impl RaftController {
 
     /// Reloads the certificate files of the active configuration. Errors are logged.
     pub(crate) async fn reload_certificates(&self) {
-        if let Err(error) = secrets_of(&self.local, &self.node).await {
+        if let Err(error) = reload_secrets(&self.local, &self.node).await {
             tracing::error!("reload failed, keeping the previous certificates: {}", chain(&error));
         }
     }
@@ -90,7 +90,7 @@ impl RaftController {
     }
 }
 
-async fn secrets_of(local: &LocalConfig, node: &Node) -> Result<(), ControllerError> {
+async fn reload_secrets(local: &LocalConfig, node: &Node) -> Result<(), ControllerError> {
     let settings = local.raft()?;
     let config = stores::raft_config(&settings)?;
     Ok(node.reload(&config).await.map_err(|error| settings.error("", chain(&error)))?)

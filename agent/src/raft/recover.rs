@@ -15,7 +15,7 @@ use crate::console::prompt::Console;
 use crate::ctl::raft_nodes::{RaftNodes, View, configured};
 
 /// Timeout for polling the other nodes.
-const LOOK: std::time::Duration = std::time::Duration::from_secs(10);
+const POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Forms a single-node cluster after the checks and a confirmation. `force` skips only the confirmation.
 ///
@@ -35,19 +35,22 @@ pub async fn run(local: &LocalConfig, force: bool, console: &mut Console) -> Res
         recovery::inspect(&directory).map(|report| (directory, report))
     })
     .await?;
-    let view = RaftNodes::new(&others(&config, &address, &report)).with_patience(LOOK).look(Deadline::after(LOOK)).await;
+    let view = RaftNodes::new(&other_nodes_config(&config, &address, &report))
+        .with_patience(POLL_TIMEOUT)
+        .look(Deadline::after(POLL_TIMEOUT))
+        .await;
     if let Some(alive) = view.statuses().find(|status| status.leader.is_some() && status.has_quorum) {
-        return Err(Failure::error(majority_is_there(alive, &report)));
+        return Err(Failure::error(majority_exists_message(alive, &report)));
     }
-    let there: Vec<&str> = others_there(&report, &view);
-    if (1 + there.len()) * 2 > report.members.len() {
-        let others = if there.is_empty() { String::new() } else { format!(" with {}", there.join(", ")) };
+    let running: Vec<&str> = running_members(&report, &view);
+    if (1 + running.len()) * 2 > report.members.len() {
+        let others = if running.is_empty() { String::new() } else { format!(" with {}", running.join(", ")) };
         return Err(Failure::error(format!(
             "This node{others} is a majority of the {} members: the majority is not lost\n\nhint: start this node as it is",
             report.members.len()
         )));
     }
-    console.write(&described(&report, &view))?;
+    console.write(&describe(&report, &view))?;
     if !force {
         let typed = console.ask("Type the ID of the Raft cluster to abandon it and form a new one", None).await?;
         if typed.trim() != report.cluster.to_string() {
@@ -63,16 +66,16 @@ pub async fn run(local: &LocalConfig, force: bool, console: &mut Console) -> Res
     ))
 }
 
-/// The other members that are running, without a leader.
-fn others_there<'a>(report: &Report, view: &'a View) -> Vec<&'a str> {
+/// Returns the addresses of the other members that are running. The caller has checked that none has a leader with a quorum.
+fn running_members<'a>(report: &Report, view: &'a View) -> Vec<&'a str> {
     let is_other = |status: &&Status| {
         status.cluster == report.cluster && status.id != report.node && report.members.iter().any(|member| member.id == status.id)
     };
     view.statuses().filter(is_other).map(|status| status.address.as_str()).collect()
 }
 
-/// A client configuration for all other known nodes.
-fn others(config: &Config, own: &Address, report: &Report) -> Config {
+/// Returns a client configuration that lists all other known nodes.
+fn other_nodes_config(config: &Config, own: &Address, report: &Report) -> Config {
     let members = report.members.iter().filter_map(|member| member.address.parse().ok());
     let mut partners: Vec<Address> = Vec::new();
     for other in config.partners.iter().cloned().chain(members).filter(|other| other != own) {
@@ -83,21 +86,21 @@ fn others(config: &Config, own: &Address, report: &Report) -> Config {
     Config { self_addr: None, partners, ..config.clone() }
 }
 
-fn majority_is_there(alive: &Status, report: &Report) -> String {
+fn majority_exists_message(alive: &Status, report: &Report) -> String {
     let leader = alive.leader.as_deref().unwrap_or("itself");
-    let (what, way) = if alive.cluster == report.cluster {
+    let (what, hint) = if alive.cluster == report.cluster {
         ("the majority is not lost", "start this node as it is; if its files are damaged, move `raft.data_dir` away first, and it rejoins")
     } else {
         ("another cluster already exists", "move `raft.data_dir` away and start this node: it joins that cluster")
     };
     format!(
-        "{} answers and follows the leader {leader}: {what}\n\nhint: {way}. If other nodes share the directory, move only this node's files",
+        "{} answers and follows the leader {leader}: {what}\n\nhint: {hint}. If other nodes share the directory, move only this node's files",
         alive.address
     )
 }
 
 /// Describes the node's data and the consequences of recovery.
-fn described(report: &Report, view: &View) -> String {
+fn describe(report: &Report, view: &View) -> String {
     let mut text = format!(
         "Raft storage {}\n  cluster {}, node {}, members {}\n  term {}, last entry {}, committed up to {}, snapshot at {}, {} keys\n",
         report.place,
@@ -111,8 +114,8 @@ fn described(report: &Report, view: &View) -> String {
         report.keys,
     );
     for other in view.statuses() {
-        let further = (other.term, other.last_index) > (report.term, report.last_index);
-        let advice = if further { "it may have newer data than this node: recover there instead" } else { "stop it first" };
+        let is_ahead = (other.term, other.last_index) > (report.term, report.last_index);
+        let advice = if is_ahead { "it may have newer data than this node: recover there instead" } else { "stop it first" };
         text.push_str(&format!(
             "  {} is running without a leader, in term {} with last entry {}: {advice}\n",
             other.address, other.term, other.last_index

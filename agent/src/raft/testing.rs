@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::controller::RaftController;
 use crate::config::{Environment, LocalConfig};
 
-/// Some nodes, of which some run.
+/// A set of Raft nodes, each of which is running or stopped.
 pub(crate) struct Nodes {
     pub(crate) addresses: Vec<String>,
     pub(crate) running: Vec<Option<RaftController>>,
@@ -19,16 +19,16 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Addresses and room for nodes. None runs yet.
+    /// Picks addresses and creates a directory for `count` nodes, without starting any.
     pub(crate) fn prepare(count: usize) -> Self {
-        // A loopback address of this test's own: on a shared one, another test can take a port before its node binds it.
+        // Use a separate loopback address per test. On a shared one, another test could take a port before the node binds it.
         let own = Ipv4Addr::new(127, fastrand::u8(1..=254), fastrand::u8(..), fastrand::u8(1..=254));
         let held: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind((own, 0)).unwrap()).collect();
         let addresses = held.iter().map(|port| port.local_addr().unwrap().to_string()).collect();
         Self { addresses, running: (0..count).map(|_| None).collect(), directory: tempfile::tempdir().unwrap() }
     }
 
-    /// A running cluster that has a leader and knows all its members.
+    /// Starts a cluster, and waits until it has a leader and every node knows all members.
     pub(crate) async fn start(count: usize) -> Self {
         let mut nodes = Self::prepare(count);
         for position in 0..count {
@@ -38,7 +38,7 @@ impl Nodes {
         nodes
     }
 
-    /// The file of a node that knows the first `partners` nodes.
+    /// Writes the configuration file of a node that lists the first `partners` nodes, and returns its path.
     pub(crate) fn file(&self, position: usize, partners: usize) -> PathBuf {
         let path = self.directory.path().join(format!("{position}.yml"));
         let text = format!(
@@ -51,12 +51,12 @@ impl Nodes {
         path
     }
 
-    /// Where a node keeps its files.
+    /// Returns a node's data directory.
     pub(crate) fn data_dir(&self, position: usize) -> PathBuf {
         self.directory.path().join(position.to_string())
     }
 
-    /// The configuration of a node that knows the first `partners` nodes.
+    /// Returns the configuration of a node that lists the first `partners` nodes.
     pub(crate) fn config(&self, position: usize, partners: usize) -> LocalConfig {
         LocalConfig::load(Some(&self.file(position, partners)), Environment::empty()).unwrap()
     }
@@ -79,22 +79,22 @@ impl Nodes {
     }
 
     /// Polls the running nodes until their statuses satisfy the condition.
-    pub(crate) async fn until(&self, what: &str, fits: impl Fn(&[Status]) -> bool) -> Vec<Status> {
+    pub(crate) async fn until(&self, what: &str, condition: impl Fn(&[Status]) -> bool) -> Vec<Status> {
         let end = Deadline::after(Duration::from_secs(40));
         loop {
             let mut statuses = Vec::new();
             for position in 0..self.running.len() {
                 statuses.extend(self.status(position).await);
             }
-            if fits(&statuses) {
+            if condition(&statuses) {
                 return statuses;
             }
-            assert!(!end.has_passed(), "not in time: {what}: {statuses:#?}");
+            assert!(!end.has_passed(), "timed out waiting until {what}: {statuses:#?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Waits until `count` nodes run, vote, and follow one leader. Returns its address.
+    /// Waits until `count` nodes are running, are voters, and follow the same leader. Returns the leader's address.
     pub(crate) async fn until_complete(&self, count: usize) -> String {
         let complete = |statuses: &[Status]| {
             statuses.len() == count
@@ -106,7 +106,7 @@ impl Nodes {
                         && status.peers.iter().all(|peer| peer.voter && !peer.absent && peer.connected)
                 })
         };
-        let statuses = self.until("all follow one leader", complete).await;
+        let statuses = self.until("all nodes follow the same leader", complete).await;
         statuses[0].leader.clone().unwrap()
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps one request open to the agent of every member, so that each knows this router and can reach it without delay.
+//! Keeps a long poll open to every member's agent, so that each agent knows this router and can notify it without delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use super::route::{Drain, Heard, Reports, Request};
 use crate::client::http::{endpoint_url, explain};
 use crate::format::router_json::{Call, Reads, Report, State};
 
-/// The time limit of a request, besides the time that the agent waits for news.
-const LIMIT: Duration = Duration::from_secs(2);
-/// The pause before an unreachable agent is called again.
-const RETRY: Duration = Duration::from_millis(500);
-/// An agent that has been unreachable for longer is not just being upgraded.
-const RESTART: Duration = Duration::from_secs(2);
-/// The longest valid response, in bytes.
+/// The timeout of a request, in addition to the time for which the agent holds a long poll.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay before an unreachable agent is called again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long an agent may be unreachable, for example during an upgrade, before it counts as unresponsive.
+const RESTART_GRACE: Duration = Duration::from_secs(2);
+/// The maximum size of a response, in bytes.
 const MAX_RESPONSE: u64 = 4096;
-/// The longest lease that the settings allow.
+/// The maximum duration of a hold that the settings allow.
 const MAX_HOLD: Duration = Duration::from_secs(7200);
 
-/// The links to all members.
+/// The connections to the agents of all members.
 #[derive(Debug)]
 pub(super) struct Agents {
     caller: Caller,
@@ -56,7 +56,7 @@ impl Agents {
         }
     }
 
-    /// Links to the members of `view`, and to no others.
+    /// Connects to the members of `view`, and disconnects from all others.
     pub(super) fn follow(&mut self, view: &ClusterView) {
         let urls =
             view.members.iter().filter_map(|member| Some((&member.name, endpoint_url(member.record.api_url.as_deref()?, "router")?)));
@@ -70,18 +70,18 @@ impl Agents {
         for (member, url) in urls {
             self.links.entry(member.clone()).or_insert_with(|| {
                 let (drained, confirmations) = watch::channel(None);
-                let task = tokio::spawn(self.caller.clone().listen(member.clone(), url.clone(), confirmations, self.reports.clone()));
+                let task = tokio::spawn(self.caller.clone().long_poll(member.clone(), url.clone(), confirmations, self.reports.clone()));
                 Link { url, drained, task }
             });
         }
     }
 
-    /// Tells the agents what PgBouncer is doing. While clients are held, that waits for the next call.
+    /// Sends PgBouncer's state to the agents. While clients are held, the update is deferred to the next request.
     pub(super) fn publish(&self, state: &State) {
         self.caller.state.send_if_modified(|known| known.replace(state.clone()).as_ref() != Some(state) && !state.is_holding);
     }
 
-    /// Confirms these drains, and stops confirming any other.
+    /// Confirms the completed drains in `drained` to their agents, and stops confirming any others.
     pub(super) fn confirm(&self, drained: &[&Drain]) {
         for (member, link) in &self.links {
             let id = drained.iter().find(|drain| drain.member == *member).map(|drain| drain.id);
@@ -93,12 +93,12 @@ impl Agents {
     pub(super) async fn leave(self) {
         let call = Call { name: self.caller.name.clone(), leaving: true, ..Call::default() };
         let urls: Vec<String> = self.links.into_values().map(|link| link.url.clone()).collect();
-        // An agent that misses this forgets the router after a few seconds.
-        join_all(urls.iter().map(|url| self.caller.post(url, &call, RETRY))).await;
+        // An agent that misses this request drops the registration after a few seconds.
+        join_all(urls.iter().map(|url| self.caller.post(url, &call, RETRY_INTERVAL))).await;
     }
 }
 
-/// Why a call brought no report.
+/// The reason why a request returned no report.
 #[derive(Debug, PartialEq, Eq)]
 enum Failure {
     Unreachable(String),
@@ -114,23 +114,23 @@ struct Caller {
 }
 
 impl Caller {
-    async fn listen(self, member: MemberName, url: String, mut drained: watch::Receiver<Option<u64>>, reports: watch::Sender<Reports>) {
+    async fn long_poll(self, member: MemberName, url: String, mut drained: watch::Receiver<Option<u64>>, reports: watch::Sender<Reports>) {
         let (mut seen, mut last_failure, mut states) = (None, None, self.state.subscribe());
-        // When an agent that had been reporting became unreachable.
+        // The time at which a previously responsive agent became unreachable.
         let mut lost_at: Option<Instant> = None;
         loop {
             let (name, state) = (self.name.clone(), states.borrow_and_update().clone());
             let call = Call { name, seen, drained: *drained.borrow_and_update(), leaving: false, reads: self.reads, state };
-            let answer = tokio::select! {
-                answer = self.post(&url, &call, if seen.is_some() { HEARTBEAT + LIMIT } else { LIMIT }) => answer,
+            let response = tokio::select! {
+                response = self.post(&url, &call, if seen.is_some() { HEARTBEAT + REQUEST_TIMEOUT } else { REQUEST_TIMEOUT }) => response,
                 Ok(()) = drained.changed() => continue,
                 Ok(()) = states.changed(), if seen.is_some() => continue,
             };
-            let is_away = matches!(answer, Err(Failure::Unreachable(_) | Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)));
-            lost_at = lost_at.or(seen.map(|_| Instant::now())).filter(|_| is_away);
-            let unheard = if lost_at.is_some_and(|at| at.elapsed() >= RESTART) { Heard::Silence } else { Heard::Nothing };
-            seen = answer.as_ref().ok().copied();
-            let heard = seen.map_or(unheard, |Report { serving, hold, readable, hung }| {
+            let is_unavailable = matches!(response, Err(Failure::Unreachable(_) | Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)));
+            lost_at = lost_at.or(seen.map(|_| Instant::now())).filter(|_| is_unavailable);
+            let without_report = if lost_at.is_some_and(|at| at.elapsed() >= RESTART_GRACE) { Heard::Silence } else { Heard::Nothing };
+            seen = response.as_ref().ok().copied();
+            let status = seen.map_or(without_report, |Report { serving, hold, readable, hung }| {
                 let until = |millis: u32| Instant::now() + Duration::from_millis(millis.into()).min(MAX_HOLD);
                 Heard::Report {
                     serving,
@@ -139,21 +139,21 @@ impl Caller {
                     hold: hold.map(|hold| Request { id: hold.id, drain_by: until(hold.drain_ms), until: until(hold.remaining_ms) }),
                 }
             });
-            reports.send_if_modified(|reports| reports.get_mut(&member).is_some_and(|known| std::mem::replace(known, heard) != heard));
-            let failure = answer.err();
+            reports.send_if_modified(|reports| reports.get_mut(&member).is_some_and(|known| std::mem::replace(known, status) != status));
+            let failure = response.err();
             if failure != last_failure || (failure.is_none() && call.seen.is_none()) {
                 log_link(&member, failure.as_ref());
             }
             if failure.is_some() {
-                tokio::time::sleep(if is_away { RETRY } else { HEARTBEAT }).await;
+                tokio::time::sleep(if is_unavailable { RETRY_INTERVAL } else { HEARTBEAT }).await;
             }
             last_failure = failure;
         }
     }
 
-    async fn post(&self, url: &str, call: &Call, limit: Duration) -> Result<Report, Failure> {
+    async fn post(&self, url: &str, call: &Call, timeout: Duration) -> Result<Report, Failure> {
         let unreachable = |error| Failure::Unreachable(explain(error));
-        let response = self.client.post(url).json(call).timeout(limit).send().await.map_err(unreachable)?;
+        let response = self.client.post(url).json(call).timeout(timeout).send().await.map_err(unreachable)?;
         if response.status() != StatusCode::OK || response.content_length().is_none_or(|length| length > MAX_RESPONSE) {
             return Err(Failure::Refused(response.status()));
         }

@@ -1,4 +1,4 @@
-//! PgBouncer's admin console.
+//! A client for PgBouncer's admin console.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -12,11 +12,11 @@ use super::route::Address;
 use super::steps::{Names, Pool, Pools, Server};
 use crate::config::Database;
 
-/// The time limit of a login or a command.
-const LIMIT: Duration = Duration::from_secs(2);
-/// The most commands in one write. PgBouncer closes the session if a command is split between two reads.
-const BATCH: usize = 16;
-/// The error of `PAUSE` and `KILL` during a pause of all databases.
+/// The timeout of a login or a command.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of commands in one write. PgBouncer closes the session if a command is split between two reads.
+const BATCH_SIZE: usize = 16;
+/// The error that `PAUSE` and `KILL` return while all databases are paused.
 pub(super) const ALL_PAUSED: &str = "already suspended/paused";
 
 #[derive(Debug, thiserror::Error)]
@@ -48,12 +48,12 @@ impl Setup {
         self.version[..] >= [1, 24][..]
     }
 
-    /// Before version 1.25, PgBouncer compares a certificate with the whole list of hosts.
+    /// Whether an entry may list only one host. Before version 1.25, PgBouncer compares a certificate with the whole list of hosts.
     pub(super) fn needs_one_host(&self) -> bool {
         self.version[..] < [1, 25][..] && self.get("server_tls_sslmode") == "verify-full"
     }
 
-    /// The certificates and keys that PgBouncer reads at a reload.
+    /// Returns the certificate and key files that PgBouncer reads at a reload.
     pub(super) fn tls_files(&self) -> Vec<std::path::PathBuf> {
         let files = self.settings.iter().filter(|(key, path)| key.contains("_tls_") && key.ends_with("_file") && !path.is_empty());
         files.map(|(_, path)| path.into()).collect()
@@ -64,22 +64,22 @@ impl Setup {
     }
 }
 
-/// The sessions on one PgBouncer process.
+/// The admin sessions with one PgBouncer process.
 #[derive(Debug)]
 pub(super) struct Console {
     queries: Pipeline,
-    /// PgBouncer could send the late response to a `PAUSE` in the middle of a long result, so commands have their own session. There is
-    /// none if it might reach another process.
+    /// A separate session for commands, because PgBouncer could send the delayed response to a `PAUSE` in the middle of a long result.
+    /// `None` if a second connection might reach a different PgBouncer process.
     commands: Option<Pipeline>,
     pub(super) setup: Setup,
 }
 
 impl Console {
     pub(super) async fn open(endpoint: &Endpoint) -> Result<Self, ConsoleError> {
-        let mut console = Self { queries: bounded(Pipeline::open(endpoint)).await?, commands: None, setup: Setup::default() };
+        let mut console = Self { queries: with_timeout(Pipeline::open(endpoint)).await?, commands: None, setup: Setup::default() };
         console.read_setup().await?;
         if endpoint.socket().is_some() || !console.setup.shares_port() {
-            console.commands = Some(bounded(Pipeline::open(endpoint)).await?);
+            console.commands = Some(with_timeout(Pipeline::open(endpoint)).await?);
         }
         Ok(console)
     }
@@ -100,7 +100,7 @@ impl Console {
         Ok(rows.into_iter().map(pool).collect())
     }
 
-    /// The server connections.
+    /// Returns the server connections.
     pub(super) async fn servers(&mut self) -> Result<Vec<Server>, ConsoleError> {
         let rows = self.show("SERVERS", ["database", "addr", "port", "close_needed", "ptr"]).await?;
         let server = |[database, ip, port, obsolete, id]: [String; 5]| {
@@ -109,24 +109,25 @@ impl Console {
         Ok(rows.into_iter().filter_map(server).collect())
     }
 
-    /// The host names that PgBouncer has resolved.
+    /// Returns the host names that PgBouncer has resolved, with their addresses.
     pub(super) async fn names(&mut self) -> Result<Names, ConsoleError> {
         let ips = |list: &str| list.split(',').filter_map(|address| Some(address.parse::<SocketAddr>().ok()?.ip())).collect();
         Ok(self.show("DNS_HOSTS", ["hostname", "addrs"]).await?.into_iter().map(|[name, list]| (name, ips(&list))).collect())
     }
 
-    /// The databases that are logging in to a server.
+    /// Returns the databases that have a server login in progress.
     pub(super) async fn logins(&mut self) -> Result<BTreeSet<String>, ConsoleError> {
         let rows = self.show("SERVERS", ["database", "state"]).await?;
         Ok(rows.into_iter().filter(|[_, state]| state == "new").map(|[database, _]| database).collect())
     }
 
-    /// The ID of each client, by its server connection.
+    /// Returns the client IDs, keyed by the server connection that each client is linked to.
     pub(super) async fn clients(&mut self) -> Result<BTreeMap<String, u64>, ConsoleError> {
         Ok(self.show("CLIENTS", ["link", "id"]).await?.into_iter().filter_map(|[server, id]| Some((server, id.parse().ok()?))).collect())
     }
 
-    /// Whether all databases are paused. Version 1.18 has no `SHOW STATE`, but refuses this command with one of two messages.
+    /// Whether all databases are paused. Version 1.18 has no `SHOW STATE`, so this sends a `PAUSE` that PgBouncer always refuses, and
+    /// checks which of two errors it returns.
     pub(super) async fn is_all_paused(&mut self) -> Result<bool, ConsoleError> {
         Ok(self.run(&["PAUSE pgbouncer".to_owned()]).await?.contains(ALL_PAUSED))
     }
@@ -134,7 +135,7 @@ impl Console {
     /// Runs `commands`, without waiting for the transactions of a paused database. Returns PgBouncer's error messages.
     pub(super) async fn run(&mut self, commands: &[String]) -> Result<BTreeSet<String>, ConsoleError> {
         let (session, mut errors) = (self.commands.as_mut().unwrap_or(&mut self.queries), BTreeSet::new());
-        for batch in commands.chunks(BATCH) {
+        for batch in commands.chunks(BATCH_SIZE) {
             let exchange = async {
                 session.send(&batch.iter().map(String::as_str).chain(["SHOW VERSION"]).collect::<Vec<_>>()).await?;
                 while let Err(error) = next_table(session).await? {
@@ -142,25 +143,25 @@ impl Console {
                 }
                 Ok(())
             };
-            bounded(exchange).await?;
+            with_timeout(exchange).await?;
         }
         Ok(errors)
     }
 
-    /// These `columns` of a `SHOW` command. One that this version lacks is empty.
+    /// Runs a `SHOW` command and returns the given `columns`. A column that this PgBouncer version lacks is returned as empty strings.
     async fn show<const N: usize>(&mut self, what: &str, columns: [&str; N]) -> Result<Vec<[String; N]>, ConsoleError> {
         let exchange = async {
             self.queries.send(&[&format!("SHOW {what}")]).await?;
             next_table(&mut self.queries).await
         };
-        let table = bounded(exchange).await?.map_err(ConsoleError::Failed)?;
-        let places = columns.map(|wanted| table.columns.iter().position(|name| name == wanted));
-        let select = |mut row: Vec<String>| places.map(|at| at.and_then(|at| row.get_mut(at)).map(std::mem::take).unwrap_or_default());
+        let table = with_timeout(exchange).await?.map_err(ConsoleError::Failed)?;
+        let positions = columns.map(|wanted| table.columns.iter().position(|name| name == wanted));
+        let select = |mut row: Vec<String>| positions.map(|at| at.and_then(|at| row.get_mut(at)).map(std::mem::take).unwrap_or_default());
         Ok(table.rows.into_iter().map(select).collect())
     }
 }
 
-/// `verb` for one database, or for all of them.
+/// Builds the command `verb` for one database, or for all databases if `database` is `*`.
 pub(super) fn command(verb: &str, database: &str) -> String {
     if database == Database::ANY { verb.to_owned() } else { format!("{verb} \"{}\"", database.replace('"', "\"\"")) }
 }
@@ -174,9 +175,9 @@ async fn next_table(session: &mut Pipeline) -> io::Result<Result<Response, Strin
     }
 }
 
-async fn bounded<T>(exchange: impl Future<Output = io::Result<T>>) -> Result<T, ConsoleError> {
-    let late = |_| ConsoleError::Failed(format!("no response within {} s", LIMIT.as_secs()));
-    tokio::time::timeout(LIMIT, exchange).await.map_err(late)?.map_err(|error| match error.kind() {
+async fn with_timeout<T>(exchange: impl Future<Output = io::Result<T>>) -> Result<T, ConsoleError> {
+    let timed_out = |_| ConsoleError::Failed(format!("no response within {} s", TIMEOUT.as_secs()));
+    tokio::time::timeout(TIMEOUT, exchange).await.map_err(timed_out)?.map_err(|error| match error.kind() {
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => ConsoleError::Down(error.to_string()),
         _ => ConsoleError::Failed(chain(&error)),
     })

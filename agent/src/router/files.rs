@@ -13,13 +13,13 @@ use dcs_core::Deadline;
 use super::steps::{Entries, Pauses, Wanted};
 use crate::config::Database;
 
-/// The beginning of the include file. The router overwrites no file without it.
+/// The header of the include file. The router never overwrites a non-empty file that lacks it.
 const HEADER: &str = "; Written by the Quorate router, which overwrites any change.\n[databases]\n";
-/// The time limit of a file operation.
-const LIMIT: Duration = Duration::from_secs(2);
-/// The files are not public, because options may contain passwords.
+/// The timeout of a file operation.
+const IO_TIMEOUT: Duration = Duration::from_secs(2);
+/// The mode of new files. They are not world-readable, because options may contain passwords.
 const MODE: u32 = 0o640;
-/// No more of a file is read.
+/// The maximum number of bytes that are read from a file.
 const MAX_SIZE: u64 = 16 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub(crate) enum FileError {
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     pub(super) include: PathBuf,
-    /// The name of the last entry. It differs between the routers of one PgBouncer.
+    /// The name of the file's last entry. Routers that share a PgBouncer have different markers.
     pub(super) marker: String,
     _lock: Arc<File>,
 }
@@ -61,7 +61,7 @@ impl Files {
         .await
     }
 
-    /// Makes the include file list the wanted entries, and returns whether it changed. Without a route the file stays as it is.
+    /// Writes the wanted entries to the include file, and returns whether it changed. Leaves the file unchanged if there is no route.
     pub(super) async fn ensure_entries(&self, wanted: Wanted<'_>) -> Result<bool, FileError> {
         let Some(text) = render(wanted) else { return Ok(false) };
         blocking(
@@ -71,13 +71,14 @@ impl Files {
         .await
     }
 
-    /// Makes the include file durable. This comes after the resume, so that clients do not wait for the disk.
+    /// Flushes the include file to disk. The router calls this after it resumes clients, so that they do not wait for the disk.
     pub(super) async fn sync(&self) -> Result<(), FileError> {
         let sync = |path: &Path| File::open(path).and_then(|file| file.sync_all()).map_err(failed(path));
         blocking(&self.include, move |include| include.ancestors().take(2).try_for_each(sync)).await
     }
 
-    /// The entries that PgBouncer has last loaded. Without a record, those of `configured` that are in the file or suit every version.
+    /// Returns the entries that PgBouncer last loaded. If there is no record of them, returns the entries of `configured` that are already
+    /// in the include file or that every PgBouncer version accepts.
     pub(super) async fn working_entries(&self, configured: &[Database]) -> Result<Entries, FileError> {
         let path = beside(&self.include, "working");
         let record = blocking(&path, read).await?;
@@ -97,7 +98,7 @@ impl Files {
         blocking(&beside(&self.include, "working"), move |path| replace(path, &text, 0o600)).await
     }
 
-    /// The record for the console with this index.
+    /// Returns the pause record of the console with index `number`.
     pub(super) fn pauses(&self, number: usize) -> PauseFile {
         PauseFile(beside(&self.include, &if number == 0 { "pauses".to_owned() } else { format!("pauses.{number}") }))
     }
@@ -105,7 +106,7 @@ impl Files {
 
 fn render(wanted: Wanted<'_>) -> Option<String> {
     wanted.routing.route.as_ref()?;
-    // For `min_pool_size`, a paused PgBouncer starts logins and aborts them, and after the resume rejects clients because of them.
+    // With `min_pool_size`, a paused PgBouncer starts logins and aborts them, which makes it reject clients after the resume.
     let value = |entry: &Database| Some(format!("{} min_pool_size=0 {}", wanted.address(entry)?, entry.options).trim_end().to_owned());
     let (entries, marker) = (&wanted.entries.by_name, wanted.marker);
     let (writes, reads): (Vec<_>, Vec<_>) = entries.values().partition(|entry| !entry.read_only);
@@ -131,7 +132,7 @@ impl PauseFile {
         }))
     }
 
-    /// Needs no fsync: a crash of the machine ends PgBouncer's pauses too.
+    /// Writes the record, or removes it if nothing is paused. No fsync is needed, because a machine crash also ends PgBouncer's pauses.
     pub(super) async fn write(&self, pauses: &Pauses) -> Result<(), FileError> {
         let text = (!pauses.paused.is_empty()).then(|| serde_json::json!(pauses).to_string());
         blocking(&self.0, move |path| match text {
@@ -149,7 +150,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Path) -> Result<T, FileError> + Send + 'static,
 ) -> Result<T, FileError> {
     let owned = path.to_owned();
-    match Deadline::after(LIMIT).bound("a file", tokio::task::spawn_blocking(move || work(&owned))).await {
+    match Deadline::after(IO_TIMEOUT).bound("a file", tokio::task::spawn_blocking(move || work(&owned))).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(panic)) => Err(failed(path)(io::Error::other(panic))),
         Err(_) => Err(failed(path)(ErrorKind::TimedOut.into())),
@@ -166,7 +167,7 @@ fn beside(include: &Path, extension: &str) -> PathBuf {
     name.into()
 }
 
-/// The content of a file; empty if it does not exist.
+/// Returns the contents of a file, or an empty string if it does not exist.
 fn read(path: &Path) -> Result<String, FileError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(MAX_SIZE).read_to_end(&mut bytes)) {
@@ -181,7 +182,7 @@ fn read_include(path: &Path) -> Result<String, FileError> {
     text.filter(|text| text.is_empty() || text.starts_with(HEADER)).ok_or_else(|| FileError::Foreign(path.to_owned()))
 }
 
-/// Replaces a file atomically. It keeps its mode and, if permitted, its group. A new file gets `mode`.
+/// Replaces a file atomically. An existing file keeps its mode and, if permitted, its group. A new file gets `mode`.
 fn replace(path: &Path, text: &str, mode: u32) -> Result<(), FileError> {
     let write = || {
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -200,7 +201,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_foreign_file_is_kept_and_a_second_router_is_refused() {
+    async fn open_refuses_foreign_file_and_second_router() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pgbouncer.ini");
         fs::write(&path, "[pgbouncer]\n").unwrap();
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pauses_are_read_back_and_a_damaged_record_claims_none() {
+    async fn pauses_round_trip_and_damaged_record_reads_as_empty() {
         let directory = tempfile::tempdir().unwrap();
         let files = Files::open(&directory.path().join("q.ini")).await.unwrap();
         let pauses = Pauses { pgbouncer: Some("1".to_owned()), paused: ["app".to_owned()].into(), ..Pauses::default() };

@@ -39,16 +39,16 @@ use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::config::{ConfigError, KeyError, LocalConfig, stores};
 use crate::format::router_json::Reads;
 
-/// The time between two passes if nothing happens.
+/// The interval between two passes when the router is idle.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The same after a failure, and the longest while server connections are closing.
+/// The interval after a failure or during a hold, and the maximum interval while server connections are closing.
 const SHORT_PERIOD: Duration = Duration::from_millis(100);
 /// How long a stopping router waits for the end of a hold.
 const STOP_GRACE: Duration = Duration::from_secs(5);
-/// The time between two loads of the store if its watch reports nothing.
+/// The interval between two loads from the store if its watch reports no change.
 const STORE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Why a router could not start.
+/// The reason why a router could not start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RouterError {
     #[error(transparent)]
@@ -66,7 +66,7 @@ pub(crate) enum RouterError {
 pub(crate) struct Router {
     store: stores::Opened,
     views: watch::Receiver<Arc<ClusterView>>,
-    /// Dropping it ends the task that loads the views.
+    /// The task that loads the views. Dropping it stops the task.
     _loader: JoinSet<()>,
     agents: Agents,
     pooler: Pooler,
@@ -77,17 +77,17 @@ pub(crate) struct Router {
 impl Router {
     /// Opens the router that `local` configures, if any. Neither the store nor PgBouncer needs to be running.
     pub(crate) async fn open(local: &LocalConfig) -> Result<Option<Self>, RouterError> {
-        Self::succeed(local, None).await
+        Self::open_replacing(local, None).await
     }
 
     /// Opens a router that takes over the files and the routing of `former`, if both control the same PgBouncer.
-    async fn succeed(local: &LocalConfig, former: Option<&Self>) -> Result<Option<Self>, RouterError> {
+    async fn open_replacing(local: &LocalConfig, former: Option<&Self>) -> Result<Option<Self>, RouterError> {
         let Some(settings) = local.router()? else { return Ok(None) };
         let former = former.filter(|former| former.pooler.files.include == settings.include);
         let store = stores::open_for(Purpose::Tool, &local.store_for_control_tool()?, None, Timing::default(), Arc::new(BootClock)).await?;
         let client = HttpClientSettings::for_peers(local.ctl()?).load().await?;
         let reads = settings.databases.iter().any(|entry| entry.read_only).then_some(Reads { max_lag: settings.max_replica_lag });
-        let agents = Agents::new(client, name_of(&settings.include).await, reads);
+        let agents = Agents::new(client, router_name(&settings.include).await, reads);
         let files = match former {
             Some(former) => former.pooler.files.clone(),
             None => Files::open(&settings.include).await?,
@@ -103,16 +103,16 @@ impl Router {
         Ok(Some(Self { store, views, _loader: loader, agents, pooler, routing, reads }))
     }
 
-    /// Runs passes until `event` completes between two of them, or `is_done` holds after one.
+    /// Runs passes until `event` completes between two passes, or `is_done` returns true after a pass.
     async fn run_until<T>(&mut self, event: impl Future<Output = T>, is_done: fn(&Self) -> bool) -> Option<T> {
         let (mut event, mut reports) = (std::pin::pin!(event), self.agents.reports.subscribe());
         let mut waiting_since = None;
         loop {
             let view = Arc::clone(&self.views.borrow_and_update());
             self.agents.follow(&view);
-            let heard = reports.borrow_and_update().clone();
+            let statuses = reports.borrow_and_update().clone();
             self.routing.needs_one_host = self.pooler.needs_one_host().unwrap_or(self.routing.needs_one_host);
-            let next = self.routing.next(&view, &heard, self.reads, Instant::now());
+            let next = self.routing.next(&view, &statuses, self.reads, Instant::now());
             log_routing(&self.routing, &next, Instant::now());
             self.routing = next;
             let (pass, drained) = self.pooler.reconcile(&self.routing).await;
@@ -133,9 +133,9 @@ impl Router {
                 outcome = &mut event => return Some(outcome),
                 Ok(()) = self.views.changed() => {}
                 Ok(()) = reports.changed() => {
-                    // A primary without the lock shows that the view is late.
-                    let serves = |heard: &Heard| matches!(heard, Heard::Report { serving: true, .. });
-                    if reports.borrow().iter().any(|(member, heard)| serves(heard) && view.leader_name() != Some(member)) {
+                    // If a member other than the known leader reports a primary, the view is stale.
+                    let serves = |status: &Heard| matches!(status, Heard::Report { serving: true, .. });
+                    if reports.borrow().iter().any(|(member, status)| serves(status) && view.leader_name() != Some(member)) {
                         self.store.dcs.wake();
                     }
                 }
@@ -144,7 +144,7 @@ impl Router {
         }
     }
 
-    /// Finishes a hold if that is quick, resumes, and unregisters. PgBouncer keeps its last route.
+    /// Waits briefly for a hold to end, resumes the clients, and unregisters from the agents. PgBouncer keeps its last route.
     async fn stop(mut self) {
         self.run_until(tokio::time::sleep(STOP_GRACE), |router| router.routing.hold.is_none() && !router.pooler.is_paused()).await;
         if self.pooler.is_paused() {
@@ -159,7 +159,7 @@ impl Router {
     }
 }
 
-/// Runs `router`, and the router of each configuration that `configs` brings, until the sender is dropped.
+/// Runs `router`, and replaces it whenever `configs` delivers a new configuration, until the sender is dropped.
 pub(crate) async fn run(mut router: Option<Router>, mut configs: watch::Receiver<LocalConfig>) {
     loop {
         let changed = match &mut router {
@@ -170,7 +170,7 @@ pub(crate) async fn run(mut router: Option<Router>, mut configs: watch::Receiver
             break;
         }
         let local = configs.borrow_and_update().clone();
-        let next = match Router::succeed(&local, router.as_ref()).await {
+        let next = match Router::open_replacing(&local, router.as_ref()).await {
             Ok(next) => next,
             Err(error) => {
                 tracing::error!("reload failed, keeping the previous router settings: {}", chain(&error));
@@ -189,8 +189,9 @@ pub(crate) async fn run(mut router: Option<Router>, mut configs: watch::Receiver
     }
 }
 
-/// `HOST/ID:FILE`. It survives a restart of the router, and differs between machines or containers with the same host name.
-async fn name_of(include: &Path) -> String {
+/// Returns the router's name, `HOST/ID:FILE`. It stays the same across restarts of the router, and differs between machines or containers
+/// with the same host name.
+async fn router_name(include: &Path) -> String {
     let read = async |name: &str| tokio::fs::read_to_string(format!("/proc/sys/kernel/{name}")).await.unwrap_or_default();
     // Containers share their machine's boot ID.
     let network = tokio::fs::read_link("/proc/self/ns/net").await.unwrap_or_default();
@@ -198,7 +199,7 @@ async fn name_of(include: &Path) -> String {
     format!("{}/{id:08x}:{}", read("hostname").await.trim(), include.display())
 }
 
-/// Publishes every view that can be loaded. While the store is down, the last one stays.
+/// Loads the cluster view repeatedly and publishes it. While the store is down, the last view stays in effect.
 async fn load_views(dcs: Arc<dyn Dcs>, views: watch::Sender<Arc<ClusterView>>) {
     let (mut failing, mut unusable) = (false, None);
     loop {

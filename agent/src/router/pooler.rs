@@ -1,4 +1,4 @@
-//! One include file and the PgBouncer processes that read it. New options stay in the file only if every process loads them.
+//! Manages one include file and the PgBouncer processes that read it. New options stay in the file only if every process loads them.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,17 @@ use super::steps::{Entries, Wanted};
 use crate::config::{Database, RouterSettings};
 use crate::format::router_json::State;
 
-/// The most names in one message.
-const LISTED: usize = 5;
+/// The maximum number of names that a message lists.
+const MAX_LISTED_NAMES: usize = 5;
 
-/// What PgBouncer has made of the configured entries.
+/// The outcome of making PgBouncer load the configured entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trial {
     Pending,
     Accepted,
     Rejected,
-    /// It has not loaded the working entries either, so the cause is elsewhere. The trial is repeated when it does.
-    Void,
+    /// PgBouncer has not loaded the working entries either, so the new options are not the cause. The trial is repeated once it does.
+    Inconclusive,
 }
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) struct Pooler {
     working: Entries,
     trial: Trial,
     needs_sync: bool,
-    /// As of the last pass. Each problem is logged when it appears.
+    /// The state after the last pass. Each problem is logged once, when it first appears.
     pub(super) state: State,
 }
 
@@ -51,7 +51,7 @@ impl Pooler {
         Ok(Self { files, processes, configured, working, trial: Trial::Pending, needs_sync: false, state: State::default() })
     }
 
-    /// Takes over what `former` knows about the same PgBouncer processes.
+    /// Takes over the state that `former` has kept for the same PgBouncer processes.
     pub(super) fn succeed(&mut self, former: &Self) {
         self.processes.iter_mut().zip(&former.processes).for_each(|(process, former)| process.succeed(former));
     }
@@ -68,8 +68,8 @@ impl Pooler {
 
     /// Runs one pass. Also returns the drains that are complete.
     pub(super) async fn reconcile<'a>(&mut self, routing: &'a Routing) -> (Pass, Vec<&'a Drain>) {
-        let tries = self.may_try();
-        let entries = if tries { &self.configured } else { &self.working };
+        let uses_configured = self.may_use_configured();
+        let entries = if uses_configured { &self.configured } else { &self.working };
         let (wanted, mut problems) = (Wanted { entries, marker: &self.files.marker, routing }, Vec::new());
         match self.files.ensure_entries(wanted).await {
             Ok(true) => {
@@ -91,13 +91,13 @@ impl Pooler {
         let is_loaded = !is_ignored && routing.route.is_some() && self.is_connected();
         let mut state = self.describe(wanted);
         match self.trial {
-            Trial::Pending if tries && is_loaded => {
+            Trial::Pending if uses_configured && is_loaded => {
                 (self.trial, self.working) = (Trial::Accepted, self.configured.clone());
                 problems.extend(self.files.save_working_entries(&self.working).await.err().map(|error| error.to_string()));
             }
-            Trial::Rejected if is_ignored => self.trial = Trial::Void,
+            Trial::Rejected if is_ignored => self.trial = Trial::Inconclusive,
             Trial::Rejected => problems.push(self.rejection()),
-            Trial::Void if is_loaded => self.trial = Trial::Pending,
+            Trial::Inconclusive if is_loaded => self.trial = Trial::Pending,
             _ => {}
         }
         if !self.is_paused() && std::mem::take(&mut self.needs_sync) {
@@ -113,12 +113,13 @@ impl Pooler {
         self.processes.iter().any(|process| process.setup().is_some())
     }
 
-    /// Whether the file gets the configured entries. Options that could prevent PgBouncer's start wait until it can verify them.
-    fn may_try(&self) -> bool {
+    /// Whether the configured entries may be written to the file. Options that could keep PgBouncer from starting are withheld until a
+    /// running PgBouncer can verify them.
+    fn may_use_configured(&self) -> bool {
         match self.trial {
             Trial::Pending => self.is_connected() || self.changed().all(Database::is_portable),
             Trial::Accepted => true,
-            Trial::Rejected | Trial::Void => false,
+            Trial::Rejected | Trial::Inconclusive => false,
         }
     }
 
@@ -131,7 +132,7 @@ impl Pooler {
         format!("PgBouncer rejected the new options of {names} and keeps the last working entries; read its log, correct them, and reload")
     }
 
-    /// What the consoles showed in this pass.
+    /// Builds the state to report from what the consoles returned in this pass.
     fn describe(&self, wanted: Wanted<'_>) -> State {
         let mut state = State { is_holding: self.is_paused() || wanted.routing.hold.is_some(), ..State::default() };
         let (mut in_session_mode, consoles) = (BTreeSet::new(), self.processes.len());
@@ -148,8 +149,8 @@ impl Pooler {
                 problems
                     .push(format!("the router cannot reach every PgBouncer process that shares the port with `so_reuseport`: {remedy}"));
             }
-            let place = if consoles > 1 { format!("{}: ", process.endpoint) } else { String::new() };
-            state.problems.extend(problems.iter().map(|problem| format!("{place}{problem}")));
+            let prefix = if consoles > 1 { format!("{}: ", process.endpoint) } else { String::new() };
+            state.problems.extend(problems.iter().map(|problem| format!("{prefix}{problem}")));
             let Some(setup) = process.setup() else { continue };
             let retry = setup.get("server_login_retry").parse::<f64>().unwrap_or_default();
             state.login_retry_seconds = state.login_retry_seconds.max(retry.ceil() as u64);
@@ -169,7 +170,7 @@ impl Pooler {
 }
 
 fn list<'a>(mut names: impl Iterator<Item = &'a String>) -> String {
-    let first = names.by_ref().take(LISTED).map(String::as_str).collect::<Vec<_>>().join(", ");
+    let first = names.by_ref().take(MAX_LISTED_NAMES).map(String::as_str).collect::<Vec<_>>().join(", ");
     match names.count() {
         0 => first,
         more => format!("{first} and {more} more"),

@@ -1,4 +1,4 @@
-//! Asks the servers and the operating system what the console cannot tell.
+//! Queries the servers and the operating system for information that PgBouncer's console does not provide.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead as _, BufReader, ErrorKind};
@@ -12,12 +12,12 @@ use tokio::time::{Instant, timeout};
 
 use super::steps::Liveness;
 
-/// The time limit of a probe for which clients are held.
-const URGENT: Duration = Duration::from_millis(500);
-/// The time limit of other probes, and the time between two probes of a server.
-const PATIENT: Duration = Duration::from_secs(3);
+/// The timeout of a probe while clients are held for its result.
+const URGENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout of other probes. A server is probed again after twice this time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Probes, in the background, the servers that have left the route and still have connections.
+/// Probes, in the background, the servers that were removed from the route but still have connections.
 #[derive(Debug, Default)]
 pub(super) struct Prober {
     running: JoinSet<(SocketAddr, Instant, Liveness)>,
@@ -26,18 +26,19 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    /// The latest results for `peers`, each of which says whether clients are held for it. Other servers are forgotten.
+    /// Starts the probes that are due and returns the latest results. `peers` maps each server to whether clients are held for its probe.
+    /// The results of other servers are discarded.
     pub(super) fn results(&mut self, peers: &BTreeMap<SocketAddr, bool>) -> BTreeMap<SocketAddr, Liveness> {
         while let Some(ended) = self.running.try_join_next() {
             let current = ended.ok().filter(|(peer, began, _)| self.began.get(peer) == Some(began));
             self.results.extend(current.map(|(peer, _, liveness)| (peer, liveness)));
         }
-        self.began.retain(|peer, began| peers.contains_key(peer) && began.elapsed() < 2 * PATIENT);
+        self.began.retain(|peer, began| peers.contains_key(peer) && began.elapsed() < 2 * PROBE_TIMEOUT);
         self.results.retain(|peer, _| peers.contains_key(peer));
         for (&peer, &is_urgent) in peers {
             self.began.entry(peer).or_insert_with(|| {
                 let began = Instant::now();
-                self.running.spawn(async move { (peer, began, probe(peer, if is_urgent { URGENT } else { PATIENT }).await) });
+                self.running.spawn(async move { (peer, began, probe(peer, if is_urgent { URGENT_TIMEOUT } else { PROBE_TIMEOUT }).await) });
                 began
             });
         }
@@ -53,13 +54,13 @@ async fn probe(peer: SocketAddr, limit: Duration) -> Liveness {
     }
 }
 
-/// Identifies the running PgBouncer by its Unix socket, which each start creates again. `None` over TCP.
+/// Identifies the running PgBouncer by its Unix socket, which is recreated at each start. Returns `None` for a TCP console.
 pub(super) async fn instance(console: &Endpoint) -> Option<String> {
-    let socket = timeout(PATIENT, tokio::fs::metadata(console.socket()?)).await.ok()?.ok()?;
+    let socket = timeout(PROBE_TIMEOUT, tokio::fs::metadata(console.socket()?)).await.ok()?.ok()?;
     Some(format!("{}:{}.{}", socket.ino(), socket.mtime(), socket.mtime_nsec()))
 }
 
-/// The most sockets of this network namespace that listen on one address with `port`.
+/// Counts the sockets of this network namespace that listen on `port`, per address, and returns the highest count.
 pub(super) async fn listeners(port: u16) -> usize {
     const LISTEN: &str = "0A";
 
@@ -76,5 +77,5 @@ pub(super) async fn listeners(port: u16) -> usize {
         }
         counts.into_values().max().unwrap_or_default()
     };
-    timeout(URGENT, tokio::task::spawn_blocking(count)).await.ok().and_then(Result::ok).unwrap_or_default()
+    timeout(URGENT_TIMEOUT, tokio::task::spawn_blocking(count)).await.ok().and_then(Result::ok).unwrap_or_default()
 }

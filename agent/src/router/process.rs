@@ -1,4 +1,4 @@
-//! Brings one PgBouncer process to the wanted state: observes it, and runs the [steps] that follow.
+//! Brings one PgBouncer process to the wanted state: observes the process, and runs the necessary [steps].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,26 +13,27 @@ use super::steps::{self, Observed, Pauses, Pool, Progress, Server, Step, Wanted}
 use crate::certificates::{self, Changes};
 use crate::config::Database;
 
-/// The longest wait for server logins before a pause: in a drain, while writers wait for a new route, and otherwise.
-const LOGINS_IN_DRAIN: Duration = Duration::from_secs(10);
-const LOGINS_WHILE_HELD: Duration = Duration::from_secs(1);
-const LOGINS: Duration = Duration::from_secs(2);
-/// With this setting at 1, a busy pool begins no login, and keeps its connections.
-const LIMIT: &str = "max_db_connections";
-const POLL: Duration = Duration::from_millis(1);
-/// The time between two readings of PgBouncer's settings.
+/// The maximum wait for server logins before a pause: during a drain, while writers wait for a new route, and in all other cases.
+const LOGIN_WAIT_IN_DRAIN: Duration = Duration::from_secs(10);
+const LOGIN_WAIT_WHILE_HELD: Duration = Duration::from_secs(1);
+const LOGIN_WAIT: Duration = Duration::from_secs(2);
+/// The setting that is lowered to 1 before a pause. A busy pool then starts no new login, and keeps its connections.
+const LIMIT_SETTING: &str = "max_db_connections";
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The interval between two reads of PgBouncer's settings.
 const SETUP_PERIOD: Duration = Duration::from_secs(3);
-/// After a change, a console that several processes share is opened this often for each of them, to reach all by chance.
-const VISITS: usize = 16;
+/// The number of sessions to open per process after a change, if several processes share the console's port. Each session reaches a random
+/// process, so this many are likely to reach all of them.
+const SESSIONS_PER_PROCESS: usize = 16;
 
-/// How a pass ended, from best to worst.
+/// The result of a pass, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pass {
-    /// PgBouncer is as wanted, or has stopped.
+    /// PgBouncer is in the wanted state, or has stopped.
     Settled,
-    /// Something failed.
+    /// A console command or a file operation failed.
     Failed,
-    /// The next pass should come soon.
+    /// Work is still in progress, so the next pass should run soon.
     Waiting,
     /// PgBouncer has not loaded new options. Its databases are still paused.
     Rejected,
@@ -48,16 +49,16 @@ pub(super) struct Process {
     progress: Progress,
     prober: Prober,
     is_all_paused: bool,
-    /// A console that has never answered may be misconfigured, and proves no drain.
+    /// Whether a login has ever succeeded. Otherwise the console may be misconfigured, so a refused connection does not prove a drain.
     has_connected: bool,
-    /// Whether any connection may lead to a server that has left the route.
+    /// Whether any connection may lead to a server that was removed from the route.
     may_be_stranded: bool,
     next_setup: Deadline,
     certificates: Changes,
     next_certificate_check: Deadline,
-    /// The sessions since the file changed.
-    visits: usize,
-    /// The processes that listen on its port with `so_reuseport`.
+    /// The number of console sessions opened since the include file changed.
+    session_count: usize,
+    /// The number of processes that listen on this PgBouncer's port with `so_reuseport`.
     pub(super) listeners: usize,
     /// The last observation; empty if the console failed.
     pub(super) seen: Observed,
@@ -80,14 +81,14 @@ impl Process {
             next_setup: Deadline::after(Duration::ZERO),
             certificates: Changes::default(),
             next_certificate_check: Deadline::after(Duration::ZERO),
-            visits: 0,
+            session_count: 0,
             listeners: 0,
             seen: Observed::default(),
             problems: Vec::new(),
         })
     }
 
-    /// Continues the watch of the certificate files where `former` has left it.
+    /// Takes over the state of the certificate watch from `former`.
     pub(super) fn succeed(&mut self, former: &Self) {
         self.certificates = former.certificates.clone();
         self.progress.has_new_certificates = former.progress.has_new_certificates;
@@ -98,21 +99,21 @@ impl Process {
         !self.pauses.paused.is_empty()
     }
 
-    /// `None` without a session.
+    /// Returns PgBouncer's version and settings, or `None` if no session is open.
     pub(super) fn setup(&self) -> Option<&Setup> {
         self.console.as_ref().map(|console| &console.setup)
     }
 
-    /// The entries that PgBouncer has not loaded.
+    /// Returns the entries that PgBouncer has not loaded.
     pub(super) fn ignored(&self) -> &BTreeSet<String> {
         &self.progress.ignored
     }
 
     pub(super) fn note_new_file(&mut self) {
-        (self.progress, self.visits) = (Progress::default(), 0);
+        (self.progress, self.session_count) = (Progress::default(), 0);
     }
 
-    /// Runs one pass. `is_trial` says that the caller has other options to fall back to.
+    /// Runs one pass. `is_trial` means that the caller has working options to fall back to.
     pub(super) async fn reconcile(&mut self, wanted: Wanted<'_>, is_trial: bool) -> Pass {
         self.problems.clear();
         self.drive(wanted, is_trial).await.unwrap_or_else(|error| {
@@ -123,19 +124,20 @@ impl Process {
     }
 
     async fn drive(&mut self, wanted: Wanted<'_>, is_trial: bool) -> Result<Pass, ConsoleError> {
-        let is_calm = !self.is_paused() && wanted.routing.hold.is_none();
-        let roams = is_calm && self.endpoint.socket().is_none() && self.listeners > 1 && self.visits < VISITS * self.listeners;
-        let mut console = match self.console.take().filter(|_| !roams) {
+        let is_idle = !self.is_paused() && wanted.routing.hold.is_none();
+        let must_reconnect =
+            is_idle && self.endpoint.socket().is_none() && self.listeners > 1 && self.session_count < SESSIONS_PER_PROCESS * self.listeners;
+        let mut console = match self.console.take().filter(|_| !must_reconnect) {
             Some(console) => console,
             None => self.connect().await?,
         };
-        if is_calm && self.next_setup.has_passed() {
+        if is_idle && self.next_setup.has_passed() {
             console.read_setup().await?;
             let shared = console.setup.get("listen_port").parse().ok().filter(|_| console.setup.shares_port());
             self.listeners = if let Some(port) = shared { probes::listeners(port).await } else { 0 };
             self.next_setup = Deadline::after(SETUP_PERIOD);
         }
-        if is_calm && self.next_certificate_check.has_passed() {
+        if is_idle && self.next_certificate_check.has_passed() {
             if self.certificates.check(console.setup.tls_files()).await {
                 tracing::info!("the certificate files of PgBouncer have changed: reloading it");
                 self.progress.has_new_certificates = true;
@@ -146,7 +148,7 @@ impl Process {
         let mut has_reloaded = false;
         let pass = loop {
             if let Some(limit) = self.pauses.limit {
-                self.run(&mut console, &[format!("SET {LIMIT} = {limit}")]).await?;
+                self.run(&mut console, &[format!("SET {LIMIT_SETTING} = {limit}")]).await?;
                 self.pauses.limit = None;
             }
             self.observe(&mut console, wanted, has_reloaded).await?;
@@ -160,7 +162,7 @@ impl Process {
                     self.save().await;
                 }
                 Step::Reload => {
-                    // PgBouncer may refuse unusable files. The next change of them causes another attempt.
+                    // PgBouncer may refuse unusable certificate files. Their next change triggers another attempt.
                     self.progress.has_new_certificates = false;
                     self.run(&mut console, &["RELOAD".to_owned()]).await?;
                     (has_reloaded, self.may_be_stranded) = (true, true);
@@ -178,7 +180,7 @@ impl Process {
                     self.save().await;
                 }
                 Step::Done if self.progress.cannot_pause && !self.problems.is_empty() => break Pass::Failed,
-                Step::Done if !roams => break Pass::Settled,
+                Step::Done if !must_reconnect => break Pass::Settled,
                 Step::Done | Step::AwaitProbe => break Pass::Waiting,
             }
         };
@@ -208,7 +210,7 @@ impl Process {
         Ok(())
     }
 
-    /// Logs in. After a restart of PgBouncer, any pause is the operator's.
+    /// Logs in to the console. If PgBouncer has restarted, the recorded pauses are discarded: any current pause is the operator's.
     async fn connect(&mut self) -> Result<Console, ConsoleError> {
         let mut console = Console::open(&self.endpoint).await?;
         let pgbouncer = probes::instance(&self.endpoint).await;
@@ -218,7 +220,7 @@ impl Process {
         }
         self.is_all_paused = self.pauses.paused.contains(Database::ANY) && console.is_all_paused().await?;
         (self.pauses.pgbouncer, self.has_connected, self.may_be_stranded) = (pgbouncer, true, true);
-        self.visits += 1;
+        self.session_count += 1;
         self.progress.ignored.clear();
         Ok(console)
     }
@@ -227,7 +229,7 @@ impl Process {
         self.record.write(&self.pauses).await.map_err(|error| self.problems.push(error.to_string())).is_ok()
     }
 
-    /// Returns whether PgBouncer accepted all `commands`. The operator's pause of all databases is no problem.
+    /// Runs `commands` and returns whether PgBouncer accepted all. A refusal is reported unless the operator has paused all databases.
     async fn run(&mut self, console: &mut Console, commands: &[String]) -> Result<bool, ConsoleError> {
         let refusals = console.run(commands).await?;
         let refusal = refusals.iter().find(|refusal| *refusal != ALL_PAUSED).zip(commands.first());
@@ -235,8 +237,8 @@ impl Process {
         Ok(refusals.is_empty())
     }
 
-    /// Records pauses, then makes them. PgBouncer rejects clients after a server login that `PAUSE` aborted, so the pools stop growing
-    /// and their logins finish first. The caller restores the limit.
+    /// Records the pauses, then pauses the databases. PgBouncer rejects clients after `PAUSE` has aborted a server login, so this first
+    /// lowers the connection limit to stop new logins, and waits for those in progress. The caller restores the limit.
     async fn pause(
         &mut self,
         console: &mut Console,
@@ -244,39 +246,39 @@ impl Process {
         mut names: BTreeSet<String>,
         abandon: &BTreeSet<String>,
     ) -> Result<(), ConsoleError> {
-        let logins_by = Deadline::after(match wanted.routing.drains.iter().map(|drain| Deadline::at(drain.by).remaining()).max() {
-            _ if self.is_paused() || !abandon.is_empty() => LOGINS_WHILE_HELD,
+        let login_deadline = Deadline::after(match wanted.routing.drains.iter().map(|drain| Deadline::at(drain.by).remaining()).max() {
+            _ if self.is_paused() || !abandon.is_empty() => LOGIN_WAIT_WHILE_HELD,
             // Half of the drain's time is left for transactions.
-            Some(left) => (left / 2).clamp(LOGINS_WHILE_HELD, LOGINS_IN_DRAIN),
-            None => LOGINS,
+            Some(left) => (left / 2).clamp(LOGIN_WAIT_WHILE_HELD, LOGIN_WAIT_IN_DRAIN),
+            None => LOGIN_WAIT,
         });
-        // A pause of the operator must not enter the record.
+        // The operator's pause must not be recorded as the router's.
         if names.contains(Database::ANY) && console.is_all_paused().await? {
             self.progress.cannot_pause = true;
             return Ok(());
         }
         self.pauses.paused.extend(names.iter().cloned());
         console.read_setup().await?;
-        // A limit of 1 may be that of another cluster's router, which restores the real one.
-        self.pauses.limit = console.setup.get(LIMIT).parse().ok().filter(|limit| *limit >= 0 && *limit != 1);
+        // A limit of 1 may have been set by another cluster's router, which will restore the real value.
+        self.pauses.limit = console.setup.get(LIMIT_SETTING).parse().ok().filter(|limit| *limit >= 0 && *limit != 1);
         self.progress.cannot_pause = !self.save().await;
         if self.pauses.limit.is_some() && !self.progress.cannot_pause {
-            self.run(console, &[format!("SET {LIMIT} = 1")]).await?;
+            self.run(console, &[format!("SET {LIMIT_SETTING} = 1")]).await?;
         }
-        // Logins that were in progress at the start. Nothing is paused until they end, so a slow one holds no other client.
+        // Entries with a login in progress since the start. Nothing is paused until these end, so a slow login delays no other client.
         let mut slow = names.clone();
         while !names.is_empty() && !self.progress.cannot_pause {
             let entry_of = |database| if wanted.entries.by_name.contains_key(&database) { database } else { Database::ANY.to_owned() };
-            let logins = if logins_by.has_passed() { BTreeSet::new() } else { console.logins().await? };
+            let logins = if login_deadline.has_passed() { BTreeSet::new() } else { console.logins().await? };
             let busy: BTreeSet<String> = logins.into_iter().map(entry_of).filter(|name| !abandon.contains(name)).collect();
             slow.retain(|name| busy.contains(name));
-            // PgBouncer refuses any other pause after that of all databases. Small groups keep the observation fresh.
+            // PgBouncer refuses further pauses once all databases are paused, so `*` is last. Small batches keep the login list current.
             let is_ready = |name: &&String| {
                 slow.is_empty() && !busy.contains(*name) && (*name != Database::ANY || (names.len() == 1 && busy.is_empty()))
             };
             let ready: Vec<String> = names.iter().filter(is_ready).take(128).cloned().collect();
             if ready.is_empty() {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             } else if self.run(console, &ready.iter().map(|name| command("PAUSE", name)).collect::<Vec<_>>()).await? {
                 self.is_all_paused |= ready == [Database::ANY];
                 ready.iter().for_each(|name| _ = names.remove(name));
@@ -287,7 +289,7 @@ impl Process {
         Ok(())
     }
 
-    /// Disconnects the clients of `servers`. Before version 1.24 that takes all clients of their databases.
+    /// Disconnects the clients of `servers`. Before version 1.24, this disconnects all clients of the affected databases.
     async fn drop_connections(&mut self, console: &mut Console, servers: &[Server]) -> Result<(), ConsoleError> {
         self.progress.has_dropped = true;
         let clients = if console.setup.can_kill_clients() { console.clients().await? } else { BTreeMap::new() };
@@ -295,16 +297,17 @@ impl Process {
             servers.iter().filter_map(|server| clients.get(&server.id)).map(|id| format!("KILL_CLIENT {id}")).collect();
         if !commands.is_empty() {
             tracing::warn!("disconnecting {} clients whose transactions are on a lost server", commands.len());
-            // A client may have left meanwhile.
+            // Refusals are ignored, because a client may have disconnected in the meantime.
             console.run(&commands).await?;
         }
         let others = servers.iter().filter(|server| !clients.contains_key(&server.id));
         for (database, peer) in others.map(|server| (&server.database, server.peer)).collect::<BTreeMap<_, _>>() {
-            // `KILL` is refused while all databases are paused, and pauses its own. PgBouncer serves no client within one batch.
-            let around = |verb: &str| self.is_all_paused.then(|| verb.to_owned());
+            // `KILL` is refused while all databases are paused, and it pauses its own database. The temporary resume is safe, because
+            // PgBouncer serves no client in the middle of a batch.
+            let if_all_paused = |verb: &str| self.is_all_paused.then(|| verb.to_owned());
             let resume = (!self.seen.is_paused(database)).then(|| command("RESUME", database));
             let commands: Vec<String> =
-                [around("RESUME"), Some(command("KILL", database)), resume, around("PAUSE")].into_iter().flatten().collect();
+                [if_all_paused("RESUME"), Some(command("KILL", database)), resume, if_all_paused("PAUSE")].into_iter().flatten().collect();
             if self.run(console, &commands).await? {
                 tracing::warn!("dropped all connections of database {database}, because some led to the lost server {peer}");
             }

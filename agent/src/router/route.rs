@@ -1,4 +1,4 @@
-//! Decides where clients go, and whether they are held. Pure: time is an argument.
+//! Decides where clients are routed, and whether they are held. The functions are pure, and take the time as an argument.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,32 +12,32 @@ use tokio::time::Instant;
 use crate::format::router_json::{Reads, server_name};
 
 /// How long a new router keeps the pause of its predecessor while it learns the state of the cluster.
-const INHERITED: Duration = Duration::from_secs(2);
-/// How long a replica must be fit before it returns to the route. Each change of the route closes server connections.
+const INHERITED_HOLD: Duration = Duration::from_secs(2);
+/// How long a replica must be usable before it is added back to the route. Each change of the route closes server connections.
 const PROBATION: Duration = Duration::from_secs(2);
-/// The longest DNS name.
+/// The maximum length of a DNS name.
 const MAX_HOST: usize = 253;
-/// The most replicas in one entry.
+/// The maximum number of replicas in one entry.
 const MAX_REPLICAS: usize = 16;
 
 /// The address of one server, or of several with the same port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address {
-    /// Separated by commas.
+    /// The host names or IP addresses, separated by commas.
     pub(super) hosts: String,
     pub(super) port: u16,
 }
 
 impl Address {
-    /// The published address of `member`. Anything but one host name or IP address is refused, because it goes into PgBouncer's
-    /// configuration.
+    /// Returns the published address of `member`. Accepts only a single host name or IP address, because the text is written to
+    /// PgBouncer's configuration.
     pub(super) fn of(member: &Member) -> Option<Self> {
         let ConnUrl { host, port, .. } = ConnUrl::parse(member.record.conn_url.as_deref()?)?;
         let is_plain = host.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_' | ':'));
         (is_plain && (1..=MAX_HOST).contains(&host.len()) && port != 0).then_some(Self { hosts: host, port })
     }
 
-    /// `HOST:PORT` of each server.
+    /// Returns `HOST:PORT` for each server.
     pub(super) fn servers(&self) -> impl Iterator<Item = String> {
         self.hosts.split(',').map(|host| server_name(host, self.port))
     }
@@ -49,25 +49,26 @@ impl fmt::Display for Address {
     }
 }
 
-/// Where clients go.
+/// The servers that clients are routed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) leader: MemberName,
     pub(super) primary: Address,
-    /// The primary's address if no replica is usable.
+    /// The usable replicas, or the primary if there is none.
     pub(super) replicas: Address,
 }
 
-/// What a member's agent has said.
+/// The latest status that the router has from a member's agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Heard {
-    /// The first request has not ended.
+    /// The first request has not completed.
     NotYet,
-    /// It is restarting, has never been reachable, refuses the router, or is Patroni.
+    /// There is no report: the agent is restarting, has never been reachable, refuses the router, or is Patroni.
     Nothing,
-    /// It has stopped responding.
+    /// The agent has stopped responding.
     Silence,
-    /// Whether it runs a primary, whether it can serve reads (older agents do not say) or hangs, and the hold that it requests.
+    /// The agent's report: whether it runs a primary, whether its server can serve reads (older agents omit this), whether the server
+    /// hangs, and the hold that it requests.
     Report { serving: bool, readable: Option<bool>, hung: bool, hold: Option<Request> },
 }
 
@@ -81,28 +82,28 @@ pub(super) struct Request {
 
 pub(super) type Reports = BTreeMap<MemberName, Heard>;
 
-/// A leased pause.
+/// A pause of the clients that expires at `until`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hold {
-    /// `None` for a pause of the previous router process.
+    /// The member that requested the hold. `None` for a pause inherited from the previous router process.
     pub(super) requester: Option<MemberName>,
     pub(super) until: Instant,
 }
 
-/// A member that stops when its connections have closed.
+/// A member that is waiting for its connections to close before it stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Drain {
     pub(super) member: MemberName,
     pub(super) address: Address,
-    /// The ID of its request.
+    /// The ID of the member's hold request.
     pub(super) id: u64,
     pub(super) by: Instant,
 }
 
-/// What PgBouncer should be doing.
+/// The wanted routing state of PgBouncer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Routing {
-    /// The last leader that accepted writes, or its successor during a hold. It stays while there is no other.
+    /// The route to the last leader that accepted writes, or to its successor during a hold. It is kept until there is a new one.
     pub(super) route: Option<Route>,
     pub(super) hold: Option<Hold>,
     pub(super) drains: Vec<Drain>,
@@ -110,24 +111,24 @@ pub(super) struct Routing {
     pub(super) standbys: Vec<Address>,
     /// The members whose agents report a hang.
     pub(super) hung: Vec<Address>,
-    /// PgBouncer cannot use an entry with several servers.
+    /// Whether PgBouncer is unable to use an entry with several servers.
     pub(super) needs_one_host: bool,
     /// The replicas that may serve reads.
     readers: BTreeMap<MemberName, Address>,
-    /// The members that may not, and until when.
+    /// The members that are excluded from reads, with the end of each exclusion.
     barred: BTreeMap<MemberName, Instant>,
 }
 
 impl Routing {
     pub(super) fn at_start(inherits_a_pause: bool, now: Instant) -> Self {
-        Self { hold: inherits_a_pause.then(|| Hold { requester: None, until: now + INHERITED }), ..Self::default() }
+        Self { hold: inherits_a_pause.then(|| Hold { requester: None, until: now + INHERITED_HOLD }), ..Self::default() }
     }
 
-    /// The routing after `view`, the last one that could be loaded, and `reports`.
+    /// Computes the next routing from `reports` and `view`, which is the last view that could be loaded.
     pub(super) fn next(&self, view: &ClusterView, reports: &Reports, reads: Option<Reads>, now: Instant) -> Self {
-        // The first route waits for all reports, so that it includes no unfit replica.
-        let is_informed = self.route.is_some() || reads.is_none() || !reports.values().any(|heard| *heard == Heard::NotYet);
-        let ready = view.leader_member().filter(|leader| is_informed && is_primary(leader, reports) == Some(true));
+        // The first route waits for all reports, so that it includes no unusable replica.
+        let has_all_reports = self.route.is_some() || reads.is_none() || !reports.values().any(|status| *status == Heard::NotYet);
+        let ready = view.leader_member().filter(|leader| has_all_reports && is_primary(leader, reports) == Some(true));
         let ready = ready.and_then(|leader| Some((leader.name.clone(), Address::of(leader)?)));
         let is_over = |hold: &Hold| match (&ready, &hold.requester) {
             _ if now >= hold.until => true,
@@ -150,7 +151,7 @@ impl Routing {
             Some(Drain { member: member.name.clone(), address: Address::of(member)?, id: request.id, by: request.drain_by })
         };
         let (drains, barred) = (view.members.iter().filter_map(drain).collect(), self.barred(reports, now));
-        // Without a primary, the store may be empty or a replica in promotion. Only its agent then takes a reader off the route.
+        // Without a primary, the store may be empty or a replica may be in promotion. Only its own agent can then remove a reader.
         let mut readers = if ready.is_some() { BTreeMap::new() } else { self.readers.clone() };
         let fit = view.members.iter().filter(|member| self.is_fit(member, view, reports, reads.unwrap_or_default()));
         readers.extend(fit.filter_map(|member| Some((member.name.clone(), Address::of(member)?))));
@@ -158,7 +159,7 @@ impl Routing {
         Self {
             route: primary.map(|(leader, primary)| Route {
                 leader,
-                replicas: joined(&readers, self.needs_one_host).unwrap_or_else(|| primary.clone()),
+                replicas: replica_address(&readers, self.needs_one_host).unwrap_or_else(|| primary.clone()),
                 primary,
             }),
             hold: requested.or(kept),
@@ -171,11 +172,12 @@ impl Routing {
         }
     }
 
-    /// An agent that exits after a drain leaves a stale member key, so its request bars it until it reports again.
+    /// Returns the members that are excluded from reads. An agent that exits after a drain leaves a stale member key, so its hold request
+    /// excludes the member until the request expires or the agent reports again.
     fn barred(&self, reports: &Reports, now: Instant) -> BTreeMap<MemberName, Instant> {
         let mut barred = self.barred.clone();
-        for (member, heard) in reports {
-            match (heard, request_of(member, reports, now)) {
+        for (member, status) in reports {
+            match (status, request_of(member, reports, now)) {
                 (_, Some(request)) => drop(barred.insert(member.clone(), request.until)),
                 (Heard::Silence | Heard::Report { readable: Some(false), .. }, _) => drop(barred.insert(member.clone(), now + PROBATION)),
                 (Heard::Report { .. }, _) => drop(barred.entry(member.clone()).and_modify(|until| *until = (now + PROBATION).min(*until))),
@@ -186,7 +188,7 @@ impl Routing {
         barred
     }
 
-    /// Whether `member` is a running replica that keeps up and lacks `noloadbalance`.
+    /// Whether `member` is a running replica that is within the lag limit and has no `noloadbalance` tag.
     fn is_fit(&self, member: &Member, view: &ClusterView, reports: &Reports, reads: Reads) -> bool {
         let record = &member.record;
         let lag = view.status.last_lsn.0.saturating_sub(record.replay_lsn.or(record.xlog_location).unwrap_or_default().0);
@@ -219,8 +221,8 @@ fn is_primary(member: &Member, reports: &Reports) -> Option<bool> {
     }
 }
 
-/// An entry of PgBouncer has one port, so the readers with the most common port are chosen.
-fn joined(readers: &BTreeMap<MemberName, Address>, only_one: bool) -> Option<Address> {
+/// Joins the readers into one address. A PgBouncer entry has a single port, so only the readers with the most common port are used.
+fn replica_address(readers: &BTreeMap<MemberName, Address>, only_one: bool) -> Option<Address> {
     let mut by_port: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
     for address in readers.values() {
         by_port.entry(address.port).or_default().push(&address.hosts);

@@ -1,4 +1,4 @@
-//! Chooses the next console commands from what PgBouncer is doing and what it should be doing. Pure.
+//! Chooses the next console commands from PgBouncer's observed and wanted state. The functions are pure.
 //!
 //! ```text
 //!   PAUSE ─► (the hold lasts) ─► RELOAD ─► drop the connections to a lost server ─► RESUME
@@ -20,9 +20,9 @@ use crate::config::Database;
 pub(super) struct Pool {
     pub(super) address: Option<Address>,
     pub(super) paused: bool,
-    /// Its `max_db_connections`.
+    /// The database's `max_db_connections`.
     pub(super) limit: u32,
-    /// Its own `pool_mode`, or nothing.
+    /// The database's own `pool_mode`, or an empty string if it has none.
     pub(super) mode: String,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Server {
     pub(super) id: String,
     pub(super) database: String,
     pub(super) peer: SocketAddr,
-    /// It predates a reload, and closes after its transaction.
+    /// Whether the connection predates a reload. It then closes after its transaction.
     pub(super) is_obsolete: bool,
 }
 
@@ -43,15 +43,15 @@ pub(super) struct Server {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Liveness {
     Accepting,
-    /// It has closed its connections. PgBouncer notices that when the client has read what was sent.
+    /// The server has closed its connections. PgBouncer notices this once the client has read the remaining data.
     Stopped,
     Silent,
 }
 
-/// What one PgBouncer process is doing.
+/// The observed state of one PgBouncer process.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
-    /// `*` has the address of the marker, and is paused if all databases are.
+    /// The databases. The entry `*` has the address of the marker, and counts as paused if all databases are paused.
     pub(super) pools: Pools,
     pub(super) servers: Vec<Server>,
     pub(super) names: Names,
@@ -68,7 +68,7 @@ impl Observed {
         self.pools.get(name).is_some_and(|pool| pool.paused)
     }
 
-    /// A name that PgBouncer is resolving again may stand for any address.
+    /// Whether `server` is connected to `address`. A host name that PgBouncer is resolving again matches any IP address.
     fn leads_to(&self, server: &Server, address: &Address) -> bool {
         let ip = server.peer.ip();
         let is_host = |host: &str| host.parse() == Ok(ip) || self.names.get(host).is_some_and(|ips| ips.is_empty() || ips.contains(&ip));
@@ -92,17 +92,18 @@ impl FromIterator<Database> for Entries {
     }
 }
 
-/// What PgBouncer should be doing.
+/// The wanted state of PgBouncer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted<'a> {
     pub(super) entries: &'a Entries,
-    /// The file's last entry, which carries the checksum. PgBouncer stops reading at an error, so it shows that the whole file was loaded.
+    /// The name of the file's last entry, which carries the checksum. PgBouncer stops reading at an error, so a loaded marker proves that
+    /// the whole file was loaded.
     pub(super) marker: &'a str,
     pub(super) routing: &'a Routing,
 }
 
 impl Wanted<'_> {
-    /// `None` until a primary is known.
+    /// Returns the address that `entry` should have, or `None` until a primary is known.
     pub(super) fn address(&self, entry: &Database) -> Option<&Address> {
         self.routing.route.as_ref().map(|route| if entry.read_only { &route.replicas } else { &route.primary })
     }
@@ -113,14 +114,14 @@ impl Wanted<'_> {
         !entry.read_only || route.as_ref().is_none_or(stops)
     }
 
-    /// The entries that PgBouncer has not loaded as they are, including the marker.
+    /// Returns the entries, including the marker, whose wanted version PgBouncer has not loaded.
     pub(super) fn outdated(&self, seen: &Observed) -> BTreeSet<String> {
         let misrouted = self.entries.by_name.values().filter(|entry| self.address(entry) != seen.address(&entry.name));
         let marker = Some(self.marker).filter(|marker| seen.pools.get(*marker).is_none_or(|pool| pool.limit != self.entries.checksum));
         misrouted.map(|entry| entry.name.as_str()).chain(marker).filter(|_| self.routing.route.is_some()).map(str::to_owned).collect()
     }
 
-    /// The server connections of these entries. Other databases with the address of `*` were created from it.
+    /// Returns the server connections of the router's entries. Another database with the address of `*` is attributed to `*`.
     fn servers<'s>(&'s self, seen: &'s Observed) -> impl Iterator<Item = (&'s Database, &'s Server)> {
         seen.servers.iter().filter_map(|server| {
             let any = || self.entries.by_name.get(Database::ANY).filter(|any| seen.address(&any.name) == seen.address(&server.database));
@@ -128,7 +129,7 @@ impl Wanted<'_> {
         })
     }
 
-    /// The connections to servers that have left the route, and whether each may lead to a second primary.
+    /// Returns the connections to servers that were removed from the route, and whether each may lead to a second primary.
     pub(super) fn stranded<'s>(&'s self, seen: &'s Observed, pauses: &Pauses) -> Vec<(&'s Database, &'s Server, bool)> {
         let is_routed = |server: &Server| seen.address(&server.database).is_none_or(|address| seen.leads_to(server, address));
         let is_standby = |server: &Server| self.routing.standbys.iter().any(|standby| seen.leads_to(server, standby));
@@ -144,36 +145,36 @@ impl Wanted<'_> {
     }
 }
 
-/// The databases that the router has paused. It is written before each pause, so that the next router process can resume them.
+/// The record of the databases that the router has paused. It is saved before each pause, so that the next router can resume them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Pauses {
-    /// The PgBouncer process that has them, if it can be identified.
+    /// The PgBouncer process in which they are paused, if it can be identified.
     pub(super) pgbouncer: Option<String>,
     pub(super) paused: BTreeSet<String>,
-    /// Those of them whose remaining server connections lead to a former primary.
+    /// The paused databases whose remaining server connections lead to a former primary.
     #[serde(default)]
     pub(super) moved: BTreeSet<String>,
-    /// PgBouncer's `max_db_connections`, which the router lowers while it pauses.
+    /// The original value of PgBouncer's `max_db_connections`, which the router lowers while it pauses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) limit: Option<i32>,
 }
 
-/// What the router remembers about PgBouncer besides its pauses.
+/// The router's in-memory state for a PgBouncer process, apart from its pauses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     /// The entries that a reload did not correct. Until the file changes, another reload would only disturb clients.
     pub(super) ignored: BTreeSet<String>,
-    /// PgBouncer has refused a pause in this pass.
+    /// Whether a pause has failed in this pass.
     pub(super) cannot_pause: bool,
-    /// Connections were dropped in this pass.
+    /// Whether connections were dropped in this pass.
     pub(super) has_dropped: bool,
-    /// Its certificate files have changed since its last reload.
+    /// Whether PgBouncer's certificate files have changed since its last reload.
     pub(super) has_new_certificates: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Pause these entries. Those that `abandon` a primary do not wait for their logins to it.
+    /// Pause the entries in `names`. Those in `abandon` are leaving a former primary, so their logins to it are not awaited.
     Pause {
         names: BTreeSet<String>,
         abandon: BTreeSet<String>,
@@ -183,16 +184,16 @@ pub(super) enum Step {
     Reload,
     Drop(Vec<Server>),
     Resume(BTreeSet<String>),
-    /// These pauses of the router no longer exist.
+    /// Remove these pauses from the record, because they are no longer in effect.
     Forget(BTreeSet<String>),
-    /// Clients are held until the probe of the old primary ends.
+    /// Keep the clients held until the probe of the old primary completes.
     AwaitProbe,
     Done,
 }
 
-/// The next step.
+/// Returns the next step towards the wanted state.
 pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progress: &Progress) -> Step {
-    if let Some(names) = any(pauses.paused.iter().filter(|name| !seen.is_paused(name))) {
+    if let Some(names) = non_empty(pauses.paused.iter().filter(|name| !seen.is_paused(name))) {
         return Step::Forget(names);
     }
     let (entries, due) = (&wanted.entries.by_name, &wanted.outdated(seen) - &progress.ignored);
@@ -200,13 +201,13 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
     let moves_writes = |name: &&String| due.contains(*name) && entries.get(*name).is_some_and(|entry| !entry.read_only);
     let can_pause = |name: &&String| !progress.cannot_pause && seen.pools.get(*name).is_some_and(|pool| !pool.paused);
     let affected = entries.values().filter(|entry| affects_all || wanted.is_held(entry) || due.contains(&entry.name));
-    if let Some(names) = any(affected.map(|entry| &entry.name).filter(can_pause)).filter(|_| !seen.is_paused(Database::ANY)) {
+    if let Some(names) = non_empty(affected.map(|entry| &entry.name).filter(can_pause)).filter(|_| !seen.is_paused(Database::ANY)) {
         let former_primary = names.iter().filter(moves_writes).find_map(|name| seen.address(name));
         let abandons = |name: &&String| due.contains(*name) && former_primary.is_some_and(|former| seen.address(name) == Some(former));
         return Step::Pause { abandon: names.iter().filter(abandons).cloned().collect(), names };
     }
     let busy = wanted.servers(seen).map(|(entry, _)| &entry.name).filter(moves_writes);
-    if let Some(names) = any(busy.filter(|name| pauses.paused.contains(*name) && !pauses.moved.contains(*name))) {
+    if let Some(names) = non_empty(busy.filter(|name| pauses.paused.contains(*name) && !pauses.moved.contains(*name))) {
         return Step::MarkMoved(names);
     }
     if !due.is_empty() || progress.has_new_certificates {
@@ -214,7 +215,7 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
     }
     let (mut lost, mut undecided) = (Vec::new(), BTreeSet::new());
     for (entry, server, may_write) in wanted.stranded(seen, pauses) {
-        // After a probe, `KILL` would also disconnect the clients that have reached another replica meanwhile.
+        // Drop a hung server's connections at once. After a probe, `KILL` would also hit clients that have moved to another replica.
         let is_hung = wanted.routing.hung.iter().any(|address| seen.leads_to(server, address));
         match (seen.probes.get(&server.peer), may_write) {
             _ if is_hung => lost.push(server.clone()),
@@ -226,15 +227,15 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
     if !lost.is_empty() && !progress.has_dropped {
         return Step::Drop(lost);
     }
-    let stays = |name: &String| undecided.contains(name) || entries.get(name).is_some_and(|entry| wanted.is_held(entry));
-    match any(pauses.paused.iter().filter(|name| !stays(name))) {
+    let stays_paused = |name: &String| undecided.contains(name) || entries.get(name).is_some_and(|entry| wanted.is_held(entry));
+    match non_empty(pauses.paused.iter().filter(|name| !stays_paused(name))) {
         Some(names) => Step::Resume(names),
         None if undecided.is_empty() => Step::Done,
         None => Step::AwaitProbe,
     }
 }
 
-fn any<'a>(names: impl Iterator<Item = &'a String>) -> Option<BTreeSet<String>> {
+fn non_empty<'a>(names: impl Iterator<Item = &'a String>) -> Option<BTreeSet<String>> {
     Some(names.cloned().collect()).filter(|names: &BTreeSet<String>| !names.is_empty())
 }
 

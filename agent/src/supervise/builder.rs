@@ -11,7 +11,7 @@ use crate::config::LocalConfig;
 use crate::config::stores::HostStore;
 use crate::process::upgrade::Upgrader;
 
-/// How an [`Agent`] is started, from [`Agent::builder`].
+/// The options for starting an [`Agent`]. Created by [`Agent::builder`].
 #[derive(Debug)]
 #[must_use = "call `start` to run the agent"]
 pub struct AgentBuilder {
@@ -22,10 +22,10 @@ pub struct AgentBuilder {
     pub(crate) process: Process,
 }
 
-/// What the `quorate` program adds to an agent.
+/// The process-level hooks that the `quorate` program adds to an agent.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// Called if the agent is alive and still waits for a volume or a Raft majority.
+    /// Called when the agent is running but still waiting for a volume or a Raft majority.
     pub(crate) on_waiting: fn(),
     pub(crate) upgrader: Option<Upgrader>,
 }
@@ -42,9 +42,9 @@ impl AgentBuilder {
         Self { store: Some(HostStore::Store(store)), ..self }
     }
 
-    /// Uses `dcs` as the store, and ignores the configured ones. It must be made for this node's `scope` and `name`, count its leases on
-    /// [`BootClock`](dcs_core::BootClock), and have no other user. The agent sets its timing, and refuses to start with another
-    /// member's.
+    /// Uses `dcs` as the store, and ignores the configured ones. It must be created for this node's `scope` and `name`, measure its leases
+    /// with [`BootClock`](dcs_core::BootClock), and have no other user. The agent sets its timing, and refuses to start if it was created
+    /// for another member.
     pub fn dcs(self, dcs: Arc<dyn Dcs>) -> Self {
         Self { store: Some(HostStore::Dcs(dcs)), ..self }
     }
@@ -55,7 +55,7 @@ impl AgentBuilder {
         Self { lease_guard: true, ..self }
     }
 
-    /// Leaves the umask of the process alone. PostgreSQL, callbacks and scripts still get the one that PostgreSQL needs.
+    /// Leaves the umask of the process unchanged. PostgreSQL, callbacks and scripts still get the umask that PostgreSQL needs.
     pub fn keep_umask(self) -> Self {
         Self { keep_umask: true, ..self }
     }
@@ -77,7 +77,7 @@ impl AgentBuilder {
         Agent::bring_up(local, self.lease_guard, self.keep_umask, self.process, stop).await
     }
 
-    /// The configuration, with the host's store as its only one.
+    /// Returns the configuration. A store that the host has supplied replaces the configured stores.
     pub(crate) fn config(&self) -> LocalConfig {
         let Some(store) = self.store.clone() else { return self.local.clone() };
         let local = self.local.clone().with_store(StoreConfig::new(HostStore::SECTION, Map::new()));

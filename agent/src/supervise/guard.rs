@@ -1,4 +1,4 @@
-//! The lease guard of an agent, which is the host's own executable in a second process.
+//! Starts an agent's lease guard, which runs the host's own executable in a second process.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use ha_engine::ports::{LeaseGuard, NoLeaseGuard};
 use ha_engine::postgres::lease_guard::{self, GuardCleanup, GuardProcess};
 use ha_engine::settings::{EffectiveSettings, LeaseGuardMode};
 
-/// Runs the lease guard and exits, if an agent has started this process for that. Otherwise returns at once.
+/// Runs the lease guard and exits, if an agent has started this process as its guard. Otherwise returns immediately.
 ///
 /// A program that uses [`AgentBuilder::lease_guard`](crate::AgentBuilder::lease_guard) calls this first in `main`, before it starts a
 /// thread or a runtime.
@@ -21,7 +21,7 @@ pub fn run_lease_guard_if_requested() {
     std::process::exit(outcome.is_err().into());
 }
 
-/// The arguments of this process, if it was started as a lease guard.
+/// Returns the generation and the data directory from the arguments, if this process was started as a lease guard.
 pub(super) fn requested() -> Option<(u64, PathBuf)> {
     match std::env::args_os().collect::<Vec<_>>().as_slice() {
         [_, role, generation, data_dir] if role == lease_guard::ROLE => Some((generation.to_str()?.parse().ok()?, data_dir.into())),
@@ -48,10 +48,10 @@ pub(super) async fn start(settings: &EffectiveSettings, clock: &dyn Clock) -> Op
     Some(guard)
 }
 
-/// Replaces the lease guard in an agent without one, so that a previous agent's guard does not stop the adopted server.
+/// Returns a stand-in for an agent without a lease guard. It keeps a previous agent's guard from stopping the adopted server.
 pub(super) fn relief(settings: &EffectiveSettings, clock: &dyn Clock) -> Arc<dyn LeaseGuard> {
     match GuardCleanup::new(&settings.postgresql.data_dir, clock) {
-        Ok(relief) => Arc::new(relief),
+        Ok(cleanup) => Arc::new(cleanup),
         Err(error) => {
             tracing::warn!("cannot take over from a lease guard that a previous agent may have left running: {error}");
             Arc::new(NoLeaseGuard)

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 /// The agents of this process, with their data directories.
 static AGENTS: Mutex<Vec<(PathBuf, Arc<Lifetime>)>> = Mutex::new(Vec::new());
 
-/// An agent runs until it is stopped or has no owner.
+/// The lifetime of an agent, which runs until it is stopped or its last owner is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Lifetime {
     stopped: watch::Sender<bool>,
@@ -30,8 +30,8 @@ impl Drop for StopOnDrop {
 }
 
 impl Lifetime {
-    /// Waits until the agents of `data_dir` that are shutting down have freed their ports and files. Returns the new lifetime, the token of
-    /// its owners and that of its task.
+    /// Waits until the agents of `data_dir` that are shutting down have released their ports and files. Returns the new lifetime, the token
+    /// for its owners, and the token for its task.
     pub(super) async fn begin(data_dir: PathBuf) -> (Arc<Self>, Token, Token) {
         let agents = || AGENTS.lock().unwrap_or_else(PoisonError::into_inner);
         let known = agents().clone();

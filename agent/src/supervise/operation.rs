@@ -15,11 +15,11 @@ use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
 use crate::volumes::member_file;
 
-/// The longest valid response, in bytes.
+/// The maximum size of a response, in bytes.
 const MAX_RESPONSE: u64 = 16 << 20;
 
-/// How long a shutdown waits for a cancelled step. The next agent undoes the rest.
-const LAST_STEP: Duration = Duration::from_secs(20);
+/// How long a shutdown waits for a cancelled step. The next agent undoes whatever remains of the step.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(super) struct AgentHost {
@@ -30,7 +30,7 @@ pub(super) struct AgentHost {
 #[async_trait]
 impl Host for AgentHost {
     fn settings(&self) -> OperationSettings {
-        // A start or a reload refuses invalid ones.
+        // Invalid settings were already refused at the start or reload.
         self.settings.local().operations().unwrap_or_default()
     }
 
@@ -63,7 +63,7 @@ impl OperatorTask {
 
     pub(super) async fn stop(&mut self) {
         self.0.stop();
-        if tokio::time::timeout(LAST_STEP, &mut self.1).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, &mut self.1).await.is_err() {
             self.1.abort();
         }
     }

@@ -16,7 +16,7 @@ use crate::config::{AgentSettings, LocalConfig};
 use crate::rest;
 use crate::volumes::member_file;
 
-/// Patroni's text comes first, because operators search for it.
+/// Logs a failed reload. The message starts with Patroni's text, because operators search for it.
 pub(super) fn log_failure(local: &LocalConfig, failure: &str) {
     let file = local.path().map_or_else(|| "None".into(), Path::to_string_lossy);
     tracing::error!("Failed to reload config_file={file}: {failure}");
@@ -29,12 +29,12 @@ pub(super) struct Followed {
     pub(super) failures: Vec<String>,
 }
 
-/// What an [`EngineHandle`](ha_engine::EngineHandle) knows of its agent.
+/// The link from an [`EngineHandle`](ha_engine::EngineHandle) to its agent.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub(super) reloads: watch::Receiver<u64>,
     pub(super) followed: watch::Receiver<Followed>,
-    /// Only the host's handles keep the agent running.
+    /// The token that keeps the agent running. Only the host's handles have one.
     pub(super) _owner: Option<Token>,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct ReloadingSource {
 }
 
 impl ReloadingSource {
-    fn tell(&self) {
+    fn announce_reload(&self) {
         self.reloads.send_modify(|count| *count += 1);
     }
 }
@@ -76,14 +76,14 @@ impl SettingsSource for ReloadingSource {
         });
         // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
         if !matches!(outcome, Ok(true)) {
-            self.tell();
+            self.announce_reload();
         }
         outcome
     }
 
     fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         let outcome = self.settings.take_local(dynamic);
-        self.tell();
+        self.announce_reload();
         outcome
     }
 

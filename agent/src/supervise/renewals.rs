@@ -1,7 +1,7 @@
 //! Loads certificate files that were replaced, without rereading the configuration.
 //!
-//! An agent with expired certificates waits for the store, and handles a reload only after it has reached it. So the store gets new
-//! certificates on its own while the agent starts. Afterwards a change counts as a reload of everything outside the engine.
+//! An agent with expired certificates waits for the store, and handles reloads only once it has connected. During startup, new certificates
+//! are therefore passed directly to the store client. After startup, a change reloads all components outside the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use super::StartError;
 use crate::certificates::{Certificate, Changes, Files, InUse};
 use crate::config::{LocalConfig, stores};
 
-/// The time between two reads of the files.
-const POLL: Duration = Duration::from_secs(2);
+/// The interval between two reads of the files.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificate files of a started agent.
 pub(super) struct Watched {
@@ -49,7 +49,7 @@ impl Renewals {
     pub(super) async fn follow_until<T>(mut self, started: impl Future<Output = T>, store: &mut stores::Access) -> T {
         let mut started = std::pin::pin!(started);
         loop {
-            if let Ok(outcome) = tokio::time::timeout(POLL, &mut started).await {
+            if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut started).await {
                 return outcome;
             }
             let on_disk = Files::of_client(&self.local).read().await;

@@ -1,4 +1,4 @@
-//! The task that owns a started agent: it applies reloads, and shuts the parts down in order.
+//! The task that owns a started agent: it applies reloads, and shuts the components down in order.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::config::{AgentSettings, RestTimeouts, stores};
 use crate::process::upgrade::{self, Upgrader};
 use crate::rest::RestServer;
 
-/// The parts of a started agent, except its store.
+/// The components of a started agent, except its store.
 pub(super) struct Running {
     pub(super) handle: EngineHandle,
     pub(super) engine: JoinHandle<Ended>,
@@ -33,7 +33,7 @@ pub(super) struct Running {
     pub(super) reloads: watch::Receiver<u64>,
     pub(super) followed: watch::Sender<Followed>,
     pub(super) certificates: Watched,
-    /// Dropping it ends the tasks.
+    /// The background tasks. Dropping the set stops them.
     pub(super) _background: JoinSet<()>,
 }
 
@@ -62,12 +62,12 @@ impl Running {
             }
         }
         self.operator.stop().await;
-        // Routers and load balancers call the REST API, so that must still be open.
+        // Routers and load balancers call the REST API during this step, so it must still be open.
         let _held = self.handle.prepare_shutdown().await;
         self.handle.routers().close();
         // Clients get "connection refused" while PostgreSQL is being stopped.
         self.rest.shutdown().await;
-        // An engine that has exited has nothing to stop.
+        // The send fails only if the engine has already exited.
         let _ = self.handle.send(Command::Shutdown).await;
         let ended = outcome(self.engine.await);
         self.guard.iter().for_each(GuardProcess::retire);

@@ -10,7 +10,7 @@ use crate::raft::testing::Nodes;
 
 /// A Raft node that kept running would hold the files and the port that the next agent needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_cannot_start_leaves_its_store_and_one_that_is_stopped_meanwhile_does_not_go_on() {
+async fn failed_start_closes_store_and_stopped_start_returns_none() {
     let nodes = Nodes::prepare(2);
     let path = nodes.file(0, 2);
     let more = format!(
@@ -39,12 +39,13 @@ postgresql:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_hosts_store_must_fit_the_node_and_outlives_it() {
+async fn host_store_must_match_node_and_outlives_agent() {
     let directory = tempfile::tempdir().unwrap();
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let (raft, rest) = (free(), free());
+    let free_address = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let (raft, rest) = (free_address(), free_address());
     let store = crate::builtin_stores().open(Raft::new([raft]).node(raft, directory.path().join("raft")).into()).await.unwrap();
-    let node = LocalConfig::builder("demo", "a").postgres(free(), directory.path().join("data")).rest_api(rest).bin_dir("/nonexistent");
+    let node =
+        LocalConfig::builder("demo", "a").postgres(free_address(), directory.path().join("data")).rest_api(rest).bin_dir("/nonexistent");
     let node = node.superuser("postgres", "x").replication_user("replicator", "x").pgpass(directory.path().join("pgpass"));
     // Without this section the node waits for a leader.
     let local = node.build().unwrap().changed(|tree| drop(tree.remove("bootstrap")));

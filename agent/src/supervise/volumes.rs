@@ -14,7 +14,8 @@ use crate::volumes::{member_file, reserve};
 /// How often the agent tries to grow an incomplete reserve.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Records it again after a reload, which may add the setting, and once the engine has found the file `unrecorded`.
+/// Writes the member file once the node sees a live cluster. Writes it again after a reload, which may add the setting, and whenever the
+/// engine notifies `unrecorded` that the file is empty.
 pub(super) async fn record_membership(
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     settings: Arc<AgentSettings>,
@@ -57,7 +58,8 @@ pub(super) async fn keep_reserve(
     }
 }
 
-/// Returns false if another attempt may add to the reserve. It waits for a running server, because a clone needs the space first.
+/// Grows the reserve, and returns false if a later attempt may grow it further. Waits for a running server first, because a clone has
+/// priority for the space.
 async fn refill(file: &Path, snapshots: &mut watch::Receiver<Arc<Snapshot>>) -> bool {
     let is_running = |snapshot: &Arc<Snapshot>| snapshot.server.as_ref().is_some_and(|server| server.state == ServerState::Running);
     if snapshots.wait_for(is_running).await.is_err() {

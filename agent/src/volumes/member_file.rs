@@ -1,11 +1,12 @@
 //! `quorate.member_file`: the record that this node has been a member, and on which volumes.
 //!
-//! An unmounted volume looks like a new host, so the record lies beside the configuration. It is empty until the node joins a cluster.
+//! An unmounted volume looks like a new host, so the record is kept beside the configuration. It is empty until the node joins a cluster.
 //! `quorate init` writes the empty file and the agent overwrites it in place. The directory therefore need not be writable, and installing
 //! a new member's files resets the record.
 //!
-//! A reinitialization removes the data directory, and a Raft recovery moves the Raft directory away. An empty directory alone is thus no
-//! evidence. The record has each directory's mount point, and the marker `DIRECTORY.member` tells the volume from a blank one.
+//! A reinitialization removes the data directory, and a Raft recovery moves the Raft directory away. An empty directory alone therefore
+//! does not prove that a volume is missing. The record holds each directory's mount point, and the marker file `DIRECTORY.member`
+//! distinguishes the original volume from a blank one.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -26,12 +27,12 @@ use crate::config::VolumeSettings;
 const FORMAT: u32 = 1;
 const MARKER: &str = "member";
 
-/// The largest record that is read, in bytes.
+/// The maximum size of a record, in bytes.
 const MAX_RECORD: u64 = 64 << 10;
 
 /// How often a waiting agent checks for its volumes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it logs why it waits.
+/// How often a waiting agent logs the reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -40,16 +41,16 @@ struct Record {
     directories: Vec<Recorded>,
 }
 
-/// A directory while the node was a member.
+/// A directory as it was recorded while the node was a member.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct Recorded {
     path: PathBuf,
     mount_point: PathBuf,
-    /// False if the agent may not write to the parent directory.
+    /// Whether the marker was created. False if the agent may not write to the parent directory.
     has_marker: bool,
 }
 
-/// The same directory now.
+/// The current state of a recorded directory.
 #[derive(Clone, Debug)]
 struct Observed {
     is_empty: bool,
@@ -57,11 +58,11 @@ struct Observed {
     mount_point: PathBuf,
 }
 
-/// Why the node's volumes are not there, if they are not. Pure.
+/// Returns a description of the missing volume, or `None` if all are present. Does no I/O.
 fn missing_volume(directories: &[(Recorded, Observed)], mounts: &Mounts) -> Option<String> {
     for (recorded, observed) in directories {
         let path = recorded.path.display();
-        // The directory below a mount point may hold an old copy of the data.
+        // The directory that a mount normally hides may hold an old copy of the data.
         let is_below_mount_point = recorded.mount_point.starts_with(&observed.mount_point);
         if mounts.lacks(&recorded.mount_point) && (observed.is_empty || is_below_mount_point) {
             return Some(format!("{}, the volume of {path}, is not mounted", recorded.mount_point.display()));
@@ -70,7 +71,7 @@ fn missing_volume(directories: &[(Recorded, Observed)], mounts: &Mounts) -> Opti
             return Some(format!("{path} is missing or empty, and the marker {} is gone", beside(&recorded.path, MARKER).display()));
         }
     }
-    // Each may be the mount point of a blank volume. A reinitialization or a Raft recovery empties only one.
+    // If both directories are empty, they may be blank volumes. A reinitialization or a Raft recovery empties only one.
     let [(data, first), (raft, second)] = directories else { return None };
     (first.is_empty && second.is_empty).then(|| format!("{} and {} are missing or empty", data.path.display(), raft.path.display()))
 }
@@ -83,7 +84,7 @@ pub(crate) async fn membership(settings: &VolumeSettings) -> Membership {
     inspected.unwrap_or_else(|error| Membership::VolumeMissing(format!("the volumes could not be inspected: {error}")))
 }
 
-/// Blocks.
+/// Compares the record in `file` with the current state of `directories`. Blocks.
 fn inspect(file: &Path, directories: &[PathBuf], mounts: &Mounts) -> Membership {
     let Some(recorded) = read(file, directories) else { return Membership::Unrecorded };
     let observed = Vec::from_iter(recorded.into_iter().map(|recorded| (recorded.clone(), observe(&recorded.path, mounts))));
@@ -95,7 +96,7 @@ fn inspect(file: &Path, directories: &[PathBuf], mounts: &Mounts) -> Membership 
     ))
 }
 
-/// What `file` records about `directories`, or `None` for a new node. Blocks.
+/// Returns the records of `directories` in `file`, or `None` for a new node. Blocks.
 fn read(file: &Path, directories: &[PathBuf]) -> Option<Vec<Recorded>> {
     let text = match fs::metadata(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -113,17 +114,17 @@ fn read(file: &Path, directories: &[PathBuf]) -> Option<Vec<Recorded>> {
         // A damaged record still shows that the node has been a member.
         return Some(directories.iter().map(|path| Recorded { path: path.clone(), mount_point: "/".into(), has_marker: true }).collect());
     };
-    // The operator may have configured another directory since.
+    // The operator may have configured a different directory since the record was written.
     record.directories.retain(|recorded| directories.contains(&recorded.path));
     Some(record.directories)
 }
 
-/// Blocks.
+/// Reads the current state of `directory`. Blocks.
 fn observe(directory: &Path, mounts: &Mounts) -> Observed {
     let is_content = |entry: fs::DirEntry| entry.file_name() != "lost+found" && !entry.file_name().as_encoded_bytes().starts_with(b".");
     let is_empty = match fs::read_dir(directory) {
         Ok(entries) => !entries.flatten().any(is_content),
-        // An empty mount point often belongs to root.
+        // An empty mount point often belongs to root, and is then unreadable.
         Err(_) => true,
     };
     Observed { is_empty, has_marker: beside(directory, MARKER).exists(), mount_point: mounts.holding(directory) }
@@ -145,13 +146,14 @@ pub(crate) async fn await_volumes(settings: &VolumeSettings, on_waiting: fn()) {
     }
 }
 
-/// Whether `view` shows a cluster that may have accepted commits. A node counts as its member even before it is cloned: the nodes without
-/// data could otherwise found another cluster. Without a leader, the keys may be those of a lost cluster that the operator will remove.
+/// Whether `view` shows a cluster that may have accepted commits. A node counts as a member even before it is cloned, because the nodes
+/// without data could otherwise bootstrap another cluster. Without a leader, the keys may belong to a lost cluster that the operator will
+/// remove.
 pub(crate) fn shows_live_cluster(view: &ClusterView) -> bool {
     view.system_id().is_some() && !view.is_unlocked()
 }
 
-/// Records the present volumes, unless a recorded one is missing. Logs a failure, and then returns false.
+/// Records the current volumes, unless a recorded one is missing. If the write fails, logs the error and returns false.
 pub(crate) async fn ensure_recorded(settings: &VolumeSettings) -> bool {
     let Some(file) = settings.member_file.clone() else { return true };
     let (path, directories) = (file.clone(), settings.directories.clone());
@@ -165,12 +167,13 @@ pub(crate) async fn ensure_recorded(settings: &VolumeSettings) -> bool {
     false
 }
 
-/// Blocks.
+/// Creates the markers and writes the record, unless a recorded volume is missing. Blocks.
 fn record(file: &Path, directories: &[PathBuf], mounts: &Mounts) -> io::Result<()> {
     if matches!(inspect(file, directories, mounts), Membership::VolumeMissing(_)) {
         return Ok(());
     }
-    let describe = |path: &PathBuf| Recorded { path: path.clone(), has_marker: mark(path).is_ok(), mount_point: mounts.holding(path) };
+    let describe =
+        |path: &PathBuf| Recorded { path: path.clone(), has_marker: create_marker(path).is_ok(), mount_point: mounts.holding(path) };
     let text = serde_json::to_string(&Record { format: FORMAT, directories: directories.iter().map(describe).collect() })? + "\n";
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
@@ -181,8 +184,8 @@ fn record(file: &Path, directories: &[PathBuf], mounts: &Mounts) -> io::Result<(
     overwrite(file, &text)
 }
 
-/// Blocks.
-fn mark(directory: &Path) -> io::Result<()> {
+/// Creates the marker file of `directory` if it does not exist. Blocks.
+fn create_marker(directory: &Path) -> io::Result<()> {
     let marker = beside(directory, MARKER);
     if marker.exists() {
         return Ok(());
@@ -191,7 +194,7 @@ fn mark(directory: &Path) -> io::Result<()> {
     overwrite(&marker, "")
 }
 
-/// Truncates last, so that a crash never leaves an empty record. Blocks.
+/// Overwrites a file in place. It truncates after the write, so that a crash never leaves an empty record. Blocks.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     let is_new = !path.exists();
     let mut file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
@@ -207,7 +210,7 @@ pub(crate) fn is_generated(configuration: &Path) -> bool {
     text.lines().any(|line| line.starts_with("# The node ") && line.ends_with(". Relative paths start at this file."))
 }
 
-/// Whether one of `directories` is on a volume that can be missing while `configuration` is there. Blocks.
+/// Whether one of `directories` is on a volume that can be missing while `configuration` is present. Blocks.
 pub(crate) fn has_separate_volume(configuration: &Path, directories: &[PathBuf]) -> bool {
     let mounts = Mounts::read();
     let own = mounts.holding(configuration);

@@ -6,7 +6,7 @@ pub(crate) mod reserve;
 
 use std::path::{Path, PathBuf};
 
-/// `path` with `.extension` appended.
+/// Returns `path` with `.extension` appended.
 fn beside(path: &Path, extension: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");

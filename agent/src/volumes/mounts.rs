@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Mounts(Vec<PathBuf>);
 
 impl Mounts {
-    /// Empty without `/proc`. Blocks.
+    /// Reads the mount points. The list is empty if `/proc` is unavailable. Blocks.
     pub(crate) fn read() -> Self {
         Self::parse(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").unwrap_or_default()))
     }
@@ -16,12 +16,12 @@ impl Mounts {
         Self(mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(|path| unescaped(path).into()).collect())
     }
 
-    /// Whether nothing is known to be mounted at `mount_point`.
+    /// Whether `mount_point` is known to be unmounted. Returns false if the mount points could not be read.
     pub(crate) fn lacks(&self, mount_point: &Path) -> bool {
         !self.0.is_empty() && !self.0.iter().any(|mounted| mounted == mount_point)
     }
 
-    /// The mount point of the file system that holds `path`, or would hold it. Blocks.
+    /// Returns the mount point of the file system that holds `path`, or would hold it if it existed. Blocks.
     pub(super) fn holding(&self, path: &Path) -> PathBuf {
         let real = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()).unwrap_or_default();
         let mount_point = real.ancestors().find(|ancestor| self.0.iter().any(|mounted| mounted == ancestor));

@@ -14,7 +14,7 @@ fn member(name: &str, role: &str) -> Member {
     Member { name: name.into(), revision: 1_u64.into(), handle: None, record }
 }
 
-/// Members a, b and c, of which `primary` has published that role.
+/// Returns a view with the members `a`, `b` and `c`. The member named `primary` has published the primary role.
 fn view(leader: Option<&str>, primary: &str) -> ClusterView {
     ClusterView {
         leader: leader.map(|name| Leader { name: name.into(), revision: 1_u64.into(), handle: None }),
@@ -35,24 +35,24 @@ fn summary(routing: &Routing) -> (&str, bool) {
 }
 
 #[test]
-fn a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires() {
+fn hold_ends_when_primary_accepts_writes_or_lease_expires() {
     let now = Instant::now();
-    let asking =
+    let requesting =
         |serving| Heard::Report { serving, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
-    let held = Routing::default().next(&view(Some("a"), "a"), &reports(asking(true), STANDBY), None, now);
+    let held = Routing::default().next(&view(Some("a"), "a"), &reports(requesting(true), STANDBY), None, now);
     assert_eq!(summary(&held), ("a", true));
     for (case, leader, a, b, later, expected) in [
-        ("a stops", Some("a"), asking(false), STANDBY, 0, ("a", true)),
-        ("the lock is free", None, asking(false), STANDBY, 0, ("a", true)),
+        ("a stops", Some("a"), requesting(false), STANDBY, 0, ("a", true)),
+        ("the lock is free", None, requesting(false), STANDBY, 0, ("a", true)),
         ("b is being promoted", Some("b"), STANDBY, STANDBY, 0, ("b", true)),
-        ("b has the lock, and a has not stopped", Some("b"), asking(true), STANDBY, 0, ("a", true)),
-        ("b is the primary, and a still asks", Some("b"), asking(false), SERVING, 0, ("b", false)),
+        ("b has the lock, and a has not stopped", Some("b"), requesting(true), STANDBY, 0, ("a", true)),
+        ("b is the primary, and a still requests a hold", Some("b"), requesting(false), SERVING, 0, ("b", false)),
         ("b serves without the lock", None, STANDBY, SERVING, 0, ("a", true)),
         ("a has restarted", Some("a"), SERVING, STANDBY, 0, ("a", false)),
         ("a is still starting", Some("a"), STANDBY, STANDBY, 0, ("a", true)),
         ("the agent of a is gone", Some("a"), Heard::Nothing, STANDBY, 29, ("a", true)),
-        ("the same at the deadline", Some("a"), Heard::Nothing, STANDBY, 30, ("a", false)),
-        ("an expired request", Some("a"), asking(true), STANDBY, 30, ("a", false)),
+        ("the agent of a is gone, and the lease has expired", Some("a"), Heard::Nothing, STANDBY, 30, ("a", false)),
+        ("an expired request", Some("a"), requesting(true), STANDBY, 30, ("a", false)),
     ] {
         let next = held.next(&view(leader, "a"), &reports(a, b), None, now + Duration::from_secs(later));
         assert_eq!(summary(&next), expected, "{case}");
@@ -60,27 +60,31 @@ fn a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires() {
 }
 
 #[test]
-fn only_the_leader_can_request_a_hold() {
+fn only_leader_can_request_hold() {
     let now = Instant::now();
-    let asking =
+    let requesting =
         Heard::Report { serving: true, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
-    assert_eq!(summary(&Routing::default().next(&view(Some("a"), "a"), &reports(SERVING, asking), None, now)), ("a", false));
+    assert_eq!(summary(&Routing::default().next(&view(Some("a"), "a"), &reports(SERVING, requesting), None, now)), ("a", false));
 }
 
 #[test]
-fn an_inherited_pause_ends_at_once_unless_the_leader_still_asks() {
+fn inherited_pause_ends_unless_leader_still_requests_hold() {
     let now = Instant::now();
     let (start, view) = (Routing::at_start(true, now), view(Some("a"), "a"));
-    let asking =
+    let requesting =
         Heard::Report { serving: false, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
     assert_eq!(summary(&start.next(&view, &reports(SERVING, STANDBY), None, now)), ("a", false));
     assert_eq!(summary(&start.next(&view, &reports(Heard::NotYet, STANDBY), None, now)), ("", true));
-    assert_eq!(summary(&start.next(&view, &reports(asking, STANDBY), None, now + INHERITED)), ("", true));
-    assert_eq!(summary(&start.next(&ClusterView::default(), &Reports::new(), None, now + INHERITED)), ("", false), "without the store");
+    assert_eq!(summary(&start.next(&view, &reports(requesting, STANDBY), None, now + INHERITED_HOLD)), ("", true));
+    assert_eq!(
+        summary(&start.next(&ClusterView::default(), &Reports::new(), None, now + INHERITED_HOLD)),
+        ("", false),
+        "without the store"
+    );
 }
 
 #[test]
-fn the_route_follows_the_lock_only_to_a_primary() {
+fn route_moves_only_to_leader_that_runs_primary() {
     let now = Instant::now();
     let routed = Routing::default().next(&view(Some("a"), "a"), &Reports::new(), None, now);
     assert_eq!(routed.route.as_ref().unwrap().replicas.to_string(), "host=b,c port=5432");
@@ -95,7 +99,7 @@ fn the_route_follows_the_lock_only_to_a_primary() {
 }
 
 #[test]
-fn reads_go_to_usable_replicas_or_else_to_the_primary() {
+fn reads_use_usable_replicas_or_fall_back_to_primary() {
     let mut view = view(Some("a"), "a");
     let hosts = |view: &ClusterView| Routing::default().next(view, &Reports::new(), None, Instant::now()).route.unwrap().replicas.hosts;
     let limited = Routing { needs_one_host: true, ..Routing::default() }.next(&view, &Reports::new(), None, Instant::now());
@@ -110,22 +114,22 @@ fn reads_go_to_usable_replicas_or_else_to_the_primary() {
 }
 
 #[test]
-fn a_replica_leaves_the_route_before_it_stops_and_returns_when_it_is_fit() {
+fn replica_is_unrouted_before_stop_and_until_healthy_again() {
     let (start, view) = (Instant::now(), view(Some("a"), "a"));
     let report = |readable, hold| Heard::Report { serving: false, readable: Some(readable), hung: false, hold };
     let mut routing = Routing::default();
     for (second, case, b, hosts, drains) in [
         (0, "no report yet", Heard::NotYet, "", 0),
-        (0, "fit", report(true, None), "b,c", 0),
-        (1, "its agent is upgraded", Heard::Nothing, "b,c", 0),
+        (0, "b is usable", report(true, None), "b,c", 0),
+        (1, "the agent of b is being upgraded", Heard::Nothing, "b,c", 0),
         (1, "the router is reloaded", Heard::NotYet, "b,c", 0),
-        (2, "it will stop", report(true, Some(Request { id: 1, drain_by: start, until: start + LEASE })), "c", 1),
-        (9, "its agent has exited, and its key is stale", Heard::Nothing, "c", 0),
-        (10, "it is back", report(true, None), "c", 0),
-        (12, "it has stayed fit", report(true, None), "b,c", 0),
-        (13, "it lags or hangs", report(false, None), "c", 0),
-        (20, "it has recovered", report(true, None), "b,c", 0),
-        (21, "its machine is frozen", Heard::Silence, "c", 0),
+        (2, "b is about to stop", report(true, Some(Request { id: 1, drain_by: start, until: start + LEASE })), "c", 1),
+        (9, "the agent of b has exited, and its key is stale", Heard::Nothing, "c", 0),
+        (10, "b has restarted", report(true, None), "c", 0),
+        (12, "b has stayed usable", report(true, None), "b,c", 0),
+        (13, "b lags or hangs", report(false, None), "c", 0),
+        (20, "b has recovered", report(true, None), "b,c", 0),
+        (21, "the machine of b is frozen", Heard::Silence, "c", 0),
     ] {
         routing = routing.next(&view, &reports(SERVING, b), Some(Reads::default()), start + Duration::from_secs(second));
         let routed = routing.route.as_ref().map_or("", |route| &route.replicas.hosts);
@@ -133,8 +137,9 @@ fn a_replica_leaves_the_route_before_it_stops_and_returns_when_it_is_fit() {
     }
 }
 
+/// Also checks that an empty store leaves the route unchanged.
 #[test]
-fn the_lag_of_a_patroni_replica_comes_from_the_store_and_an_empty_store_changes_nothing() {
+fn patroni_replica_lag_is_read_from_store() {
     let (now, mut view, reads) = (Instant::now(), view(Some("a"), "a"), Some(Reads { max_lag: Some(100) }));
     view.status.last_lsn = Lsn(1000);
     (view.members[1].record.replay_lsn, view.members[2].record.replay_lsn) = (Some(Lsn(900)), Some(Lsn(899)));
@@ -144,7 +149,7 @@ fn the_lag_of_a_patroni_replica_comes_from_the_store_and_an_empty_store_changes_
 }
 
 #[test]
-fn an_address_from_the_store_cannot_add_options_or_lines() {
+fn published_address_cannot_inject_options_or_lines() {
     let address = |host: &str| {
         let mut member = member("a", "primary");
         member.record.conn_url = Some(format!("postgres://{host}:5432/postgres"));

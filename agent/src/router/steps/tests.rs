@@ -13,8 +13,9 @@ fn server(database: &str, host: &str, is_obsolete: bool) -> Server {
     Server { id: String::new(), database: database.to_owned(), peer: format!("127.0.0.{number}:5432").parse().unwrap(), is_obsolete }
 }
 
-/// Calls `judge` for the entry `name`, which leads to `host` and should lead to the primary `new` or to `replica`. `facts` lists what holds.
-fn with<T>(name: &str, host: &str, facts: &str, judge: impl FnOnce(Wanted<'_>, &Observed, &Pauses, &Progress) -> T) -> T {
+/// Builds a state and passes it to `check`. The entry `name` points to `host`, and should point to the primary `new` or to `replica`.
+/// `facts` is a space-separated list of the conditions that hold.
+fn with_state<T>(name: &str, host: &str, facts: &str, check: impl FnOnce(Wanted<'_>, &Observed, &Pauses, &Progress) -> T) -> T {
     let has = |fact: &str| facts.split(' ').any(|word| word == fact);
     let name_if = |fact: &str| has(fact).then(|| name.to_owned()).into_iter().collect();
     let entry = |name: &str, read_only| Database { name: name.to_owned(), options: String::new(), read_only };
@@ -48,12 +49,12 @@ fn with<T>(name: &str, host: &str, facts: &str, judge: impl FnOnce(Wanted<'_>, &
         has_dropped: has("dropped"),
         has_new_certificates: has("renewed"),
     };
-    judge(Wanted { entries: &entries, marker: "marker", routing: &routing }, &seen, &pauses, &progress)
+    check(Wanted { entries: &entries, marker: "marker", routing: &routing }, &seen, &pauses, &progress)
 }
 
 /// A router may die after any step, so each row is also a state in which its successor starts.
 #[test]
-fn every_state_of_pgbouncer_has_a_step_towards_the_wanted_one() {
+fn next_step_leads_to_wanted_state_from_every_state() {
     for name in ["app", Database::ANY] {
         let app = || BTreeSet::from([name.to_owned()]);
         let pause = || Step::Pause { names: app(), abandon: BTreeSet::new() };
@@ -105,19 +106,19 @@ fn every_state_of_pgbouncer_has_a_step_towards_the_wanted_one() {
             ("new", "busy readers-move", Step::Reload),
             ("new", "busy readers-move tls", pause()),
         ] {
-            assert_eq!(with(name, host, facts, next), expected, "{name} on {host}: {facts}");
+            assert_eq!(with_state(name, host, facts, next), expected, "{name} on {host}: {facts}");
         }
     }
 }
 
 #[test]
-fn a_server_is_drained_when_no_connection_of_the_router_leads_to_it() {
+fn server_is_drained_when_no_routed_connection_uses_it() {
     for (host, facts, stopping, expected) in [
         ("new", "hold busy", "new", false),
         ("new", "hold stranded", "new", true),
         ("replica", "read-only stranded", "old", false),
         ("replica", "read-only dirty", "old", true),
     ] {
-        assert_eq!(with("app", host, facts, |wanted, seen, _, _| wanted.is_drained(seen, &address(stopping))), expected, "{facts}");
+        assert_eq!(with_state("app", host, facts, |wanted, seen, _, _| wanted.is_drained(seen, &address(stopping))), expected, "{facts}");
     }
 }

@@ -9,7 +9,7 @@ struct Host {
 }
 
 impl Host {
-    /// A member with these mount points.
+    /// Creates a node that has recorded its membership with these mount points.
     fn member(mounted: &[&'static str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().canonicalize().unwrap();
@@ -44,7 +44,7 @@ impl Host {
 }
 
 #[test]
-fn missing_volume_is_named_with_the_way_out() {
+fn missing_volume_is_reported_with_remedy() {
     const DATA: &str = "volume/n1/data";
     const RAFT: &str = "volume/n1/raft";
     for (before, after, script, expected) in [
@@ -60,7 +60,7 @@ fn missing_volume_is_named_with_the_way_out() {
         let mut host = Host::member(before);
         host.mounted = after.to_vec();
         host.run(script);
-        // A reload must not accept the loss.
+        // Recording again, as after a reload, must not hide the missing volume.
         host.record();
         let Membership::VolumeMissing(reason) = host.membership() else { panic!("{script}") };
         assert!(reason.contains(expected) && reason.contains(&format!("empty {}", host.file().display())), "{script}: {reason}");
@@ -72,13 +72,13 @@ fn missing_volume_is_named_with_the_way_out() {
 }
 
 #[test]
-fn ordinary_changes_of_the_directories_cause_no_wait() {
+fn routine_directory_changes_do_not_block_start() {
     for (event, after, script) in [
         ("a restart", &["volume"][..], "true"),
         ("a reinitialization or a failed clone", &["volume"], "rm -r volume/n1/data"),
         ("a Raft recovery", &["volume"], "mv volume/n1/raft volume/n1/raft.old"),
         ("a copy to a new volume", &["volume"], "rm volume/n1/*.member"),
-        ("a further volume", &["volume", "volume/n1/data"], "true"),
+        ("an additional volume", &["volume", "volume/n1/data"], "true"),
         ("a link to a new volume", &["other"], "mv volume other; ln -s other volume"),
         ("a torn record", &["volume"], "echo '{\"form' > node.member"),
     ] {
@@ -112,7 +112,7 @@ fn record_of_format_1_is_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_ends_when_the_volume_returns() {
+async fn wait_ends_when_volume_returns() {
     let host = Host::member(&[]);
     let settings = VolumeSettings { directories: host.directories.clone(), member_file: Some(host.file()), reserve_file: None };
     host.run("mv volume away");
