@@ -157,7 +157,7 @@ impl Agent {
         let outcome = tokio::select! {
             biased;
             () = stop => Ok(None),
-            outcome = Self::start_components(dcs, raft, clock, Arc::clone(&settings), effective, watched, guarded, process) => outcome.map(Some),
+            outcome = Self::launch(dcs, raft, clock, Arc::clone(&settings), effective, watched, guarded, process) => outcome.map(Some),
         };
         let Ok(Some((running, link))) = outcome else {
             // The caller may retry, which needs the embedded Raft node's files and address.
@@ -175,7 +175,7 @@ impl Agent {
 
     /// Runs the startup steps that follow the opening of the store.
     #[expect(clippy::too_many_arguments, reason = "each is the result of an earlier step")]
-    async fn start_components(
+    async fn launch(
         dcs: Arc<dyn Dcs>,
         raft: Option<stores::RaftNode>,
         clock: Arc<dyn Clock>,

@@ -88,13 +88,13 @@ fn other_nodes_config(config: &Config, own: &Address, report: &Report) -> Config
 
 fn majority_exists_message(alive: &Status, report: &Report) -> String {
     let leader = alive.leader.as_deref().unwrap_or("itself");
-    let (what, hint) = if alive.cluster == report.cluster {
+    let (what, fix) = if alive.cluster == report.cluster {
         ("the majority is not lost", "start this node as it is; if its files are damaged, move `raft.data_dir` away first, and it rejoins")
     } else {
         ("another cluster already exists", "move `raft.data_dir` away and start this node: it joins that cluster")
     };
     format!(
-        "{} answers and follows the leader {leader}: {what}\n\nhint: {hint}. If other nodes share the directory, move only this node's files",
+        "{} answers and follows the leader {leader}: {what}\n\nhint: {fix}. If other nodes share the directory, move only this node's files",
         alive.address
     )
 }
