@@ -533,14 +533,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X21",
         fault: "a node is promoted although `/sync` has changed since its election",
-        changes: &[change("decide/role/unlocked.rs", "c.view.sync.revision != elected_by", "false")],
+        changes: &[change("decide/role/unlocked.rs", "c.view.sync.revision != elected_by.sync_revision", "false")],
     },
     Variant {
         name: "stale-premises",
         harm: Harm::Safety,
         rule: "X21",
         fault: "a delayed lock request promotes although `/history`, `/status` or `/failsafe` changed",
-        changes: &[change("decide/role/unlocked.rs", "Premises::of(c) != premises", "false")],
+        changes: &[change("decide/role/unlocked.rs", "Premises::of(c) != elected_by.premises", "false")],
     },
     Variant {
         name: "sync-key-of-another",
@@ -554,7 +554,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X24",
         fault: "a node acquires the lock before it has flushed the WAL that it received",
-        changes: &[change("decide/role/unlocked.rs", "c.cfg.synchronous_mode != SyncMode::Off && in_memory", "false")],
+        changes: &[change("decide/role/unlocked.rs", "must_wait_for_flush(c, is_named)", "false")],
     },
     Variant {
         name: "followed-before-compared",

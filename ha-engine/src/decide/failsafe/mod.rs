@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Lsn, Member, MemberName, MemberRecord, Revision, Role};
-use serde_json::Map;
 
 use super::cycle::Cycle;
 use super::cycle::failsafe_view::led_by;
@@ -40,7 +39,10 @@ use crate::types::observation::ServerObservation;
 
 /// Whether `/failsafe` excludes `me` from elections. A damaged or empty key excludes no node.
 pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
-    usable(view.failsafe.as_ref()).is_some_and(|map| !map.is_empty() && !map.contains_key(me.as_str()))
+    let Some(listed) = usable(view.failsafe.as_ref()) else {
+        return false;
+    };
+    !listed.is_empty() && !listed.contains_key(me.as_str())
 }
 
 /// Whether a leader may be in failsafe mode without sending its requests to `node`.
@@ -62,14 +64,20 @@ pub(super) fn note_mode(c: &mut Cycle<'_>) {
 
 /// Whether `/failsafe` restricts an election whose poll has returned `reports`.
 pub(super) fn applies(c: &Cycle<'_>, reports: &[PeerReport]) -> bool {
-    c.cfg.failsafe_mode || (may_be_in_use(c) && !silent_members(c, reports).is_empty())
+    if c.cfg.failsafe_mode {
+        return true;
+    }
+    // The mode is off, but a member that does not respond may be a leader that has not seen the change.
+    may_be_in_use(c) && !silent_members(c, reports).is_empty()
 }
 
 /// Whether a promise of an earlier agent may be in force.
 fn inherits_promise(c: &Cycle<'_>) -> bool {
     match c.state.cluster.earlier_promise {
+        // The earlier agent may have made a promise just before this agent started.
         EarlierPromise::Unknown => c.now.moment < c.obs.started_at + c.cfg.ttl,
-        EarlierPromise::Recorded(term) => term.is_some_and(|term| term.is_in_force(c.cfg.ttl, c.now.moment)),
+        EarlierPromise::Recorded(Some(term)) => term.is_in_force(c.cfg.ttl, c.now.moment),
+        EarlierPromise::Recorded(None) => false,
     }
 }
 
@@ -82,8 +90,10 @@ pub(super) fn note_stops(c: &mut Cycle<'_>) -> bool {
         return false;
     }
     let mut is_new = false;
-    for member in c.view.members.iter().filter(|member| has_stopped(&c.view, &member.name)) {
-        is_new |= c.state.cluster.stopped_members.insert(member.name.clone());
+    for member in &c.view.members {
+        if has_stopped(&c.view, &member.name) {
+            is_new |= c.state.cluster.stopped_members.insert(member.name.clone());
+        }
     }
     is_new
 }
@@ -94,8 +104,16 @@ pub(super) fn may_have_promised(c: &Cycle<'_>, reports: &[PeerReport], except: O
     if !may_be_in_use(c) || !inherits_promise(c) {
         return false;
     }
-    let is_harmless = |name: &MemberName| except == Some(name) || c.state.cluster.stopped_members.contains(name);
-    !silent_members(c, reports).iter().all(is_harmless)
+    silent_members(c, reports).iter().any(|name| may_rely_on_promise(c, name, except))
+}
+
+/// Whether `name`, which has not responded, may be a primary that relies on a promise of an earlier agent.
+fn may_rely_on_promise(c: &Cycle<'_>, name: &MemberName, except: Option<&MemberName>) -> bool {
+    if except == Some(name) {
+        return false;
+    }
+    // A member that has stopped since this agent started would need a new promise.
+    !c.state.cluster.stopped_members.contains(name)
 }
 
 /// Whether the leader that received `promise` has since stopped its server and released the lock. To lead again, that node needs the lock
@@ -104,22 +122,46 @@ pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView
     let Some(leader) = state.last_locked_view().and_then(ClusterView::leader_member) else {
         return false;
     };
-    let was_seen_leading = leader.name == promise.to.name && !is_listed_as_stopped(leader);
+    // The last view with a leader must show the recipient of the promise, not yet stopped. Otherwise the stop may predate the promise.
+    if leader.name != promise.to.name || is_listed_as_stopped(leader) {
+        return false;
+    }
+    // A free lock alone proves nothing: it expires while the leader continues in failsafe mode.
+    if !has_stopped(view, &leader.name) {
+        return false;
+    }
     // A server that has only crashed keeps its role, and may run again before the key shows it.
-    let may_resume = view.member(&leader.name).is_some_and(|member| member.record.role() == Some(Role::Primary));
-    was_seen_leading && has_stopped(view, &leader.name) && !may_resume && !state.rollback.is_open()
+    let role = view.member(&leader.name).and_then(|member| member.record.role());
+    if role == Some(Role::Primary) {
+        return false;
+    }
+    // A rollback can restore the key of a member that has started since.
+    !state.rollback.is_open()
 }
 
 /// Returns the other members in `/failsafe` that have not responded.
 fn silent_members(c: &Cycle<'_>, reports: &[PeerReport]) -> Vec<MemberName> {
-    let has_responded = |name: &MemberName| reports.iter().any(|report| report.name == *name && report.status.is_some());
-    let listed = usable(c.view.failsafe.as_ref()).into_iter().flat_map(Map::keys).map(|name| MemberName::from(name.as_str()));
-    listed.filter(|name| name != c.me() && !has_responded(name)).collect()
+    let Some(listed) = usable(c.view.failsafe.as_ref()) else {
+        return Vec::new();
+    };
+    let mut silent = Vec::new();
+    for name in listed.keys() {
+        let name = MemberName::from(name.as_str());
+        if name != *c.me() && !has_responded(reports, &name) {
+            silent.push(name);
+        }
+    }
+    silent
+}
+
+fn has_responded(reports: &[PeerReport], name: &MemberName) -> bool {
+    reports.iter().any(|report| report.name == *name && report.status.is_some())
 }
 
 /// Returns the entries of `/failsafe` as members with only a name and a URL.
 pub(super) fn bare_members(view: &ClusterView) -> impl Iterator<Item = Member> {
-    usable(view.failsafe.as_ref()).into_iter().flatten().filter_map(|(name, url)| Some(bare_member(name, url.as_str()?)))
+    let entries = usable(view.failsafe.as_ref()).into_iter().flatten();
+    entries.filter_map(|(name, url)| Some(bare_member(name, url.as_str()?)))
 }
 
 /// Returns the other members in `/failsafe`, if this agent has seen no leader. The mode may have been turned off while the agent was down,
@@ -151,7 +193,8 @@ fn with_positions(view: &ClusterView, positions: &BTreeMap<MemberName, Lsn>) -> 
 
 /// In failsafe mode, advances slots from the positions known without the store.
 pub(super) fn maintain_slots(c: &mut Cycle<'_>) {
-    if !c.cfg.failsafe_mode || c.obs.task.is_some() || c.obs.server.state.is_starting() {
+    let is_busy = c.obs.task.is_some() || c.obs.server.state.is_starting();
+    if !c.cfg.failsafe_mode || is_busy {
         return;
     }
     let view = match (&c.state.failsafe.extension, &c.promise) {
@@ -187,22 +230,31 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
 /// Returns the failsafe request with which a leader may extend its lease between two decisions. Returns `None` unless the rules for a lost
 /// store would send one too.
 pub(crate) fn appeal(state: &State, cfg: &GlobalConfig, me: &MemberName, server: &ServerObservation) -> Option<Appeal> {
-    if !cfg.failsafe_mode || cfg.pause || cfg.standby_cluster.is_some() {
+    if !cfg.failsafe_mode {
+        return None;
+    }
+    // A primary needs no lease in maintenance mode, and a standby cluster must not have a primary.
+    if cfg.pause || cfg.standby_cluster.is_some() {
         return None;
     }
     if state.server.bootstrapping || !server.is_or_becomes_primary() {
         return None;
     }
-    Some(Appeal { targets: state.failsafe.targets(me)?, slots: own_slots(me, server) })
+    let targets = state.failsafe.targets(me)?;
+    Some(Appeal { targets, slots: own_slots(me, server) })
 }
 
 /// Returns the positions of the local slots, and this server's position under its own slot name.
 fn own_slots(me: &MemberName, server: &ServerObservation) -> Option<BTreeMap<String, Lsn>> {
     let observed = server.slots.as_ref()?;
-    let mut slots: BTreeMap<String, Lsn> = observed
-        .iter()
-        .filter_map(|slot| Some((slot.name.clone(), if slot.logical { slot.confirmed_flush_lsn } else { slot.restart_lsn }?)))
-        .collect();
-    slots.insert(slot_name_from_member(me.as_str()), server.monitor.lsn()?);
-    Some(slots)
+    let own_position = server.monitor.lsn()?;
+    let mut positions = BTreeMap::new();
+    for slot in observed {
+        let position = if slot.logical { slot.confirmed_flush_lsn } else { slot.restart_lsn };
+        if let Some(position) = position {
+            positions.insert(slot.name.clone(), position);
+        }
+    }
+    positions.insert(slot_name_from_member(me.as_str()), own_position);
+    Some(positions)
 }

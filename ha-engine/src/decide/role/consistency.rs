@@ -25,11 +25,16 @@ const MAX_RECORD_SIZE: u64 = 1 << 30;
 /// Whether `member` may be waiting for WAL on `timeline`: a starting replica that streams and reports no other timeline.
 fn may_wait(member: &Member, timeline: Timeline) -> bool {
     let record = &member.record;
-    let equals = |field: &Option<String>, expected: &str| field.as_deref() == Some(expected);
-    equals(&record.state, ServerState::Starting.as_str())
-        && equals(&record.role, Role::Replica.as_str())
-        && record.timeline.is_none_or(|theirs| theirs == timeline)
-        && !record.tags.nostream()
+    let is_starting = record.state.as_deref() == Some(ServerState::Starting.as_str());
+    let is_replica = record.role.as_deref() == Some(Role::Replica.as_str());
+    if !is_starting || !is_replica {
+        return false;
+    }
+    if record.tags.nostream() {
+        return false;
+    }
+    // A starting server may not have published its timeline yet.
+    record.timeline.is_none_or(|theirs| theirs == timeline)
 }
 
 /// Whether `member` requests a WAL segment that the primary, at `position`, has not begun.
@@ -38,16 +43,22 @@ fn may_wait(member: &Member, timeline: Timeline) -> bool {
 /// has the first part of the record requests the rest, and discards the record only when it receives that segment of the new timeline.
 fn awaits_segment(member: &Member, history: &[HistoryLine], position: Lsn) -> bool {
     let record = &member.record;
-    if !record.is_running() || record.tags.nostream() || record.replication_state.as_deref() == Some(STREAMING) {
+    // Only a standby that tries to stream and cannot is affected.
+    let is_streaming = record.replication_state.as_deref() == Some(STREAMING);
+    let tries_to_stream = record.is_running() && !record.tags.nostream();
+    if is_streaming || !tries_to_stream {
         return false;
     }
-    let (Some(replayed), Some(requested)) = (record.replay_lsn, record.receive_lsn) else {
-        return false;
-    };
+    let Some(replayed) = record.replay_lsn else { return false };
+    let Some(requested) = record.receive_lsn else { return false };
     // A standby that has replayed more has diverged, and needs a rewind.
     let is_at_switch_point = history.iter().any(|line| line.lsn == replayed);
+    if !is_at_switch_point {
+        return false;
+    }
+    // The rest of a record begins at a segment boundary, at most one record length after the replayed position.
     let may_continue_record = requested.0 % MIN_SEGMENT_SIZE == 0 && requested.saturating_sub(replayed) <= MAX_RECORD_SIZE;
-    is_at_switch_point && may_continue_record && requested > position
+    may_continue_record && requested > position
 }
 
 /// Switches one WAL segment per cycle, until the primary has reached the segment that a member requests.
@@ -63,36 +74,50 @@ fn begin_awaited_segment(c: &mut Cycle<'_>, position: Lsn) {
 ///
 /// Skipped in maintenance mode, where an operator may be comparing the positions of idle servers.
 pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
-    let leads = c.lock_is_mine() && c.state.lock.lease.is_some() && !c.paused();
     let primary = match &c.obs.server.monitor {
-        Monitor::Primary(primary) if leads => primary,
+        Monitor::Primary(primary) if may_write_wal(c) => primary,
         _ => {
             c.state.replication.helped_members.clear();
             return;
         }
     };
     begin_awaited_segment(c, primary.lsn);
-    let waiting: BTreeSet<MemberName> = c
-        .view
-        .members
-        .iter()
-        .filter(|member| member.name != *c.me() && may_wait(member, primary.timeline))
-        .map(|member| member.name.clone())
-        .collect();
+    let waiting = waiting_members(c, primary.timeline);
     c.state.replication.helped_members.retain(|name, _| waiting.contains(name));
-    let now = c.now.moment;
     for name in waiting {
-        let backoff = c.state.replication.helped_members.get(&name).copied().unwrap_or(Backoff::at(now));
-        let backoff = if backoff.is_due(now) {
-            if !c.commands.contains(&Command::WriteWalRecord) {
-                c.push(Command::WriteWalRecord);
-            }
-            c.info(format!("Writing a WAL record because {name} may be waiting for one to become consistent"));
-            backoff.done(now)
-        } else {
-            backoff
-        };
-        c.wake_at(backoff.due());
-        c.state.replication.helped_members.insert(name, backoff);
+        write_record_if_due(c, name);
     }
+}
+
+/// Whether the agent may write WAL on this primary: it holds the lock with a lease, and maintenance mode is off.
+fn may_write_wal(c: &Cycle<'_>) -> bool {
+    let leads = c.lock_is_mine() && c.state.lock.lease.is_some();
+    leads && !c.paused()
+}
+
+/// Returns the other members that may be waiting for WAL on `timeline`.
+fn waiting_members(c: &Cycle<'_>, timeline: Timeline) -> BTreeSet<MemberName> {
+    let mut waiting = BTreeSet::new();
+    for member in &c.view.members {
+        if member.name != *c.me() && may_wait(member, timeline) {
+            waiting.insert(member.name.clone());
+        }
+    }
+    waiting
+}
+
+/// Writes a WAL record for the member `name` if one is due, and schedules the next one.
+fn write_record_if_due(c: &mut Cycle<'_>, name: MemberName) {
+    let now = c.now.moment;
+    let mut backoff = c.state.replication.helped_members.get(&name).copied().unwrap_or(Backoff::at(now));
+    if backoff.is_due(now) {
+        // One record serves all waiting members.
+        if !c.commands.contains(&Command::WriteWalRecord) {
+            c.push(Command::WriteWalRecord);
+        }
+        c.info(format!("Writing a WAL record because {name} may be waiting for one to become consistent"));
+        backoff = backoff.done(now);
+    }
+    c.wake_at(backoff.due());
+    c.state.replication.helped_members.insert(name, backoff);
 }

@@ -8,8 +8,7 @@
 
 use std::time::Duration;
 
-use dcs_core::Moment;
-use dcs_core::model::{FailoverRequest, Role, ServerState};
+use dcs_core::model::{FailoverRequest, MemberName, Role, ServerState, SyncRecord};
 
 use super::promotion::{self, is_idle_standby, is_promotion_overdue, restorable_key, restore_sync_key};
 use crate::decide::cycle::{Cycle, Outcome};
@@ -29,55 +28,94 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const FLAPPING_WINDOW: Duration = Duration::from_secs(30 * 60);
 const MAX_DOUBLINGS: usize = 4;
 
+/// A reason to hand the lock to another node.
+struct Failure {
+    /// The explanation for the log and the journal.
+    reason: String,
+    /// The time that it takes to detect this failure. The delay after recent handovers is a multiple of it.
+    detection_time: Duration,
+}
+
 /// Hands over the lock if its holder cannot serve. Runs before the other rules, and returns a status line if the cycle ends here.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     update_timers(c);
     if !c.lock_is_mine() || c.state.server.bootstrapping {
         return Ok(None);
     }
-    if let Some(request) = blocked_failover(c)
-        && failover_is_possible(c, Some(&request))?
-        && c.renew()?
-    {
-        step_down(c);
-        let line = "manual failover: PostgreSQL cannot shut down gracefully, stopping it immediately";
-        c.note(Record::new(Rule::RequestAccepted, line).fact("request", "manual failover"));
-        return Ok(Some(line.to_owned()));
+    // An operator's request applies in maintenance mode too.
+    if let Some(line) = force_blocked_failover(c)? {
+        return Ok(Some(line));
     }
     if c.paused() {
         return Ok(None);
     }
     let health = c.state.fitness.health.clone();
-    if health.stage() == Some(Stage::Stopping) && !health.crash_loop && !health.storage_stalled {
+    // After a crash loop or on stalled storage, a faster shutdown would not help.
+    let needs_other_node = health.crash_loop || health.storage_stalled;
+    if health.stage() == Some(Stage::Stopping) && !needs_other_node {
         return Ok(abort_stalled_shutdown(c, &health));
     }
-    let Some((why, detection_time)) = detect_failure(c, &health) else {
+    let Some(failure) = detect_failure(c, &health) else {
         c.state.fitness.due_since = None;
         return Ok(None);
     };
-    let fitness = &mut c.state.fitness;
-    let due =
-        *fitness.due_since.get_or_insert(c.obs.cycle_started) + detection_time * ((1 << fitness.handovers.len().min(MAX_DOUBLINGS)) - 1);
+    let why = &failure.reason;
+    let detected_at = *c.state.fitness.due_since.get_or_insert(c.obs.cycle_started);
+    let due = detected_at + flapping_delay(c, &failure);
     if c.obs.cycle_started < due {
         c.wake_at(due);
         c.noted(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
         return Ok(None);
     }
-    let unpromoted = c.state.fitness.promotion.is_some().then(|| restorable_key(c).unwrap_or_else(|| c.view.sync.record.clone()));
-    let eligible = successors::eligible(c, None, unpromoted)?;
+    if !has_successor(c, &health, why)? {
+        return Ok(None);
+    }
+    // The later rules handle a lost lock.
+    if !c.renew()? {
+        return Ok(None);
+    }
+    // Until `/sync` is restored, it may prevent every other node from winning.
+    if !restore_sync_key(c)? {
+        return Ok(None);
+    }
+    Ok(Some(hand_over(c, &health, why)))
+}
+
+/// Returns the delay before a handover, which keeps the lock from moving back and forth. It is zero without a recent handover.
+fn flapping_delay(c: &Cycle<'_>, failure: &Failure) -> Duration {
+    let doublings = c.state.fitness.handovers.len().min(MAX_DOUBLINGS);
+    let factor = (1_u32 << doublings) - 1;
+    failure.detection_time * factor
+}
+
+/// Whether another member can replace this leader. If not, records the reason and schedules another check.
+fn has_successor(c: &mut Cycle<'_>, health: &Health, why: &str) -> Outcome<bool> {
+    // If this node has attempted a promotion, the next election uses the `/sync` that it leaves behind.
+    let has_attempted_promotion = c.state.fitness.promotion.is_some();
+    let sync_record = has_attempted_promotion.then(|| sync_record_after_release(c));
+    let eligible = successors::eligible(c, None, sync_record)?;
     if eligible.is_empty() {
         c.wake_at(c.now.moment + RETRY_INTERVAL);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
-        return Ok(None);
+        return Ok(false);
     }
-    if health.is_failed() && !eligible.iter().any(|name| c.state.fitness.peers.is_healthy(name)) {
+    // The other members may have the same problem, for example on shared storage.
+    let has_healthy_successor = eligible.iter().any(|name| c.state.fitness.peers.is_healthy(name));
+    if health.is_failed() && !has_healthy_successor {
         c.wake_at(c.now.moment + RETRY_INTERVAL);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
-        return Ok(None);
+        return Ok(false);
     }
-    if !c.renew()? || !restore_sync_key(c)? {
-        return Ok(None);
-    }
+    Ok(true)
+}
+
+/// Returns the content that `/sync` will have once this node has abandoned its promotion.
+fn sync_record_after_release(c: &Cycle<'_>) -> SyncRecord {
+    restorable_key(c).unwrap_or_else(|| c.view.sync.record.clone())
+}
+
+/// Steps down and records the handover. Returns the status line.
+fn hand_over(c: &mut Cycle<'_>, health: &Health, why: &str) -> String {
     if c.state.fitness.promotion.is_some() {
         c.state.lock.released_at = Some(c.now.moment);
     }
@@ -85,52 +123,108 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     step_down(c);
     let line = format!("handing over the leader lock: {why}");
     c.error(line.clone());
-    Ok(Some(c.noted(if health.crash_loop { Rule::DemoteCrashed } else { Rule::DemoteTooSlow }, line)))
+    let rule = if health.crash_loop { Rule::DemoteCrashed } else { Rule::DemoteTooSlow };
+    c.noted(rule, line)
 }
 
 /// Updates the timers in `Fitness`.
 fn update_timers(c: &mut Cycle<'_>) {
-    let (now, server) = (c.obs.cycle_started, &c.obs.server);
-    let serves = match c.cfg.standby_cluster {
-        // The tasks of a standby leader, such as a reinitialization, block no writes.
-        Some(_) => server.state == ServerState::Running || c.obs.task.is_some(),
-        None => server.state == ServerState::Running && c.is_primary(),
-    };
-    let (unserved, paused) = (c.lock_is_mine() && !serves && !c.state.server.bootstrapping, c.paused());
-    let kind = c.obs.task.as_ref().map(|task| task.kind);
+    let now = c.obs.cycle_started;
+    let postmaster = c.obs.server.postmaster;
+    let is_paused = c.paused();
+    let has_lock = c.lock_is_mine();
+    let should_serve = has_lock && !c.state.server.bootstrapping;
+    let fails_to_serve = should_serve && !is_serving(c);
+    // This compares with the previous position, so it must precede the update.
+    let has_progress = counts_as_progress(c);
     let fitness = &mut c.state.fitness;
-    let position = server.monitor.lsn();
-    let is_alive = fitness.health.server.is_some() && (fitness.health.unblocked || fitness.health.idle < GRACE_PERIOD);
-    // These tasks wait for hooks, checkpoints and sessions. The health verdict covers a server that hangs meanwhile.
-    let may_wait = matches!(kind, Some(TaskKind::Restart | TaskKind::Demote | TaskKind::Promote { pre_promote_pending: true }));
-    let has_own_deadline = server.state.is_starting() || matches!(kind, Some(TaskKind::CrashRecovery | TaskKind::Rewind));
-    let progress = paused || has_own_deadline || may_wait || (is_alive && server.role == Role::Promoted) || position > fitness.position;
-    fitness.position = position.or(fitness.position);
-    fitness.unserved = unserved.then(|| fitness.unserved.map_or((now, now), |(since, last)| (since, if progress { now } else { last })));
-    fitness.promotion.take_if(|promotion| !unserved || paused || promotion.postmaster != server.postmaster);
-    fitness.due_since.take_if(|_| c.view.leader_name() != Some(&c.obs.me) || paused);
+    fitness.position = c.obs.server.monitor.lsn().or(fitness.position);
+    fitness.unserved = match fitness.unserved {
+        _ if !fails_to_serve => None,
+        None => Some((now, now)),
+        Some((since, _)) if has_progress => Some((since, now)),
+        unchanged => unchanged,
+    };
+    if !fails_to_serve || is_paused {
+        fitness.promotion = None;
+    }
+    // Promotion attempts count only for the postmaster on which they were made.
+    fitness.promotion.take_if(|attempts| attempts.postmaster != postmaster);
+    if !has_lock || is_paused {
+        fitness.due_since = None;
+    }
     fitness.handovers.retain(|at| now < *at + FLAPPING_WINDOW);
 }
 
-/// Returns the reason why the lock should go to another node, and the time that it takes to detect that failure.
-fn detect_failure(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
+/// Whether the server runs in the role that a lock holder must have.
+fn is_serving(c: &Cycle<'_>) -> bool {
+    let is_running = c.obs.server.state == ServerState::Running;
+    if c.cfg.standby_cluster.is_some() {
+        // The tasks of a standby leader, such as a reinitialization, block no writes.
+        return is_running || c.obs.task.is_some();
+    }
+    is_running && c.is_primary()
+}
+
+/// Whether this cycle restarts the timeout of a lock holder that does not serve.
+fn counts_as_progress(c: &Cycle<'_>) -> bool {
+    let server = &c.obs.server;
+    let fitness = &c.state.fitness;
+    if c.paused() {
+        return true;
+    }
+    // Starts, crash recovery and rewinds have their own deadlines.
+    let task = c.obs.task.as_ref().map(|task| task.kind);
+    if server.state.is_starting() || matches!(task, Some(TaskKind::CrashRecovery | TaskKind::Rewind)) {
+        return true;
+    }
+    // These tasks wait for hooks, checkpoints and sessions. The health verdict covers a server that hangs meanwhile.
+    if matches!(task, Some(TaskKind::Restart | TaskKind::Demote | TaskKind::Promote { pre_promote_pending: true })) {
+        return true;
+    }
+    // A promotion first replays all WAL, which may take any time.
+    if server.role == Role::Promoted && is_alive(&fitness.health) {
+        return true;
+    }
+    server.monitor.lsn() > fitness.position
+}
+
+/// Whether a postmaster is running, and either has done work recently or waits for something outside the server.
+fn is_alive(health: &Health) -> bool {
+    if health.server.is_none() {
+        return false;
+    }
+    health.unblocked || health.idle < GRACE_PERIOD
+}
+
+/// Returns the reason why the lock should go to another node, if there is one.
+fn detect_failure(c: &Cycle<'_>, health: &Health) -> Option<Failure> {
+    let now = c.obs.cycle_started;
     let hang_timeout = c.cfg.health().hang_timeout;
     if health.is_failed() {
         // A crash loop needs new crashes for each handover, which limits flapping already.
         let detection_time = if health.crash_loop { Duration::ZERO } else { hang_timeout };
-        return Some((format!("PostgreSQL has failed ({})", health.summary()), detection_time));
+        return Some(Failure { reason: format!("PostgreSQL has failed ({})", health.summary()), detection_time });
     }
+    // After a failure of `pre_promote`, the rules for the leader release the lock.
     if is_promotion_overdue(c) && c.state.server.critical != Critical::Done(false) {
-        return Some(("PostgreSQL cannot be promoted".to_owned(), promotion::TIMEOUT));
+        return Some(Failure { reason: "PostgreSQL cannot be promoted".to_owned(), detection_time: promotion::TIMEOUT });
     }
+    // The remaining failures apply only to a lock holder that does not serve.
     let (_, last_progress) = c.state.fitness.unserved?;
-    if rejects_sessions_in_recovery(c, health) && c.obs.cycle_started >= last_progress + hang_timeout {
-        return Some((format!("PostgreSQL cannot be promoted ({})", health.summary()), hang_timeout));
+    if rejects_sessions_in_recovery(c, health) && now >= last_progress + hang_timeout {
+        return Some(Failure { reason: format!("PostgreSQL cannot be promoted ({})", health.summary()), detection_time: hang_timeout });
     }
-    let limit = longest_start_timeout(c.cfg).max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
-    let subject = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
-    (c.obs.cycle_started >= last_progress + limit)
-        .then(|| (format!("{subject} has made no progress for {} s", limit.as_secs()), hang_timeout))
+    let requested_timeout = c.state.server.start_timeout.unwrap_or_default();
+    let limit = longest_start_timeout(c.cfg).max(requested_timeout).max(c.cfg.ttl);
+    if now < last_progress + limit {
+        return None;
+    }
+    let subject = match &c.obs.task {
+        Some(task) => format!("the task `{}`", task.name),
+        None => "this node".to_owned(),
+    };
+    Some(Failure { reason: format!("{subject} has made no progress for {} s", limit.as_secs()), detection_time: hang_timeout })
 }
 
 /// Returns the longer of the start and restart timeouts. A `primary_start_timeout` that is set low for a fast failover after a crash must
@@ -174,12 +268,18 @@ pub(crate) enum SlowExit {
 /// Returns the action for a shutdown that has lasted for `waited`. `is_checkpointed` is set once the shutdown checkpoint is written.
 /// Patroni's lock would expire after `ttl`.
 pub(crate) fn slow_exit(health: &Health, is_checkpointed: bool, waited: Duration, ttl: Duration) -> SlowExit {
-    match is_checkpointed {
-        false if health.is_hung() => SlowExit::Kill,
-        false if health.is_failed() && health.storage_stalled => SlowExit::Replace,
-        _ if health.is_hung() || (waited >= ttl && health.idle >= GRACE_PERIOD) => SlowExit::Release,
-        _ => SlowExit::Wait,
+    if !is_checkpointed {
+        // An immediate shutdown ends a hang of the server's processes.
+        if health.is_hung() {
+            return SlowExit::Kill;
+        }
+        // The other members may depend on the same storage, so killing this server helps only if one of them is healthy.
+        if health.is_failed() && health.storage_stalled {
+            return SlowExit::Replace;
+        }
     }
+    let is_overdue = waited >= ttl && health.idle >= GRACE_PERIOD;
+    if health.is_hung() || is_overdue { SlowExit::Release } else { SlowExit::Wait }
 }
 
 /// Returns how long an exiting primary without sessions waits for its shutdown checkpoint, before it hands over to a successor that has
@@ -189,36 +289,74 @@ pub(crate) fn wait_for_clean_exit(cfg: &GlobalConfig, can_rewind: bool) -> Durat
     if can_rewind { until_expiry.min(cfg.ttl / 2) } else { until_expiry }
 }
 
-/// Returns the request for a manual failover, if a graceful demotion would not complete it.
-fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
-    let request = c.failover()?.request.clone();
-    let names_another = request.candidate.as_ref().is_some_and(|candidate| candidate != c.me());
-    if request.leader.is_some() || request.scheduled_at.is_some() || !names_another || c.state.rollback.witness.rolled_back {
-        return None;
+/// Steps down at once for a manual failover that a graceful demotion would not complete. Returns a status line if so.
+fn force_blocked_failover(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let Some(key) = c.failover() else { return Ok(None) };
+    let request = key.request.clone();
+    if !is_failover_to_another(&request, c.me()) {
+        return Ok(None);
+    }
+    // A rollback of the store may have restored an old request.
+    if c.state.rollback.witness.rolled_back {
+        return Ok(None);
     }
     c.wake_at(c.now.moment + RETRY_INTERVAL);
-    let (fitness, now) = (&c.state.fitness, c.obs.cycle_started);
-    let stalled = |since: Moment, limit: Duration| now.saturating_since(since).min(fitness.health.idle) >= limit;
-    let is_starting = fitness.health.stage() == Some(Stage::Starting);
-    let blocked = match &c.obs.task {
-        Some(task) if task.kind == TaskKind::Rewind => return None,
+    if !is_demotion_blocked(c) {
+        return Ok(None);
+    }
+    if !failover_is_possible(c, Some(&request))? || !c.renew()? {
+        return Ok(None);
+    }
+    step_down(c);
+    let line = "manual failover: PostgreSQL cannot shut down gracefully, stopping it immediately";
+    c.note(Record::new(Rule::RequestAccepted, line).fact("request", "manual failover"));
+    Ok(Some(line.to_owned()))
+}
+
+/// Whether `request` is an immediate failover to a node other than `me`. A switchover never qualifies, because it must lose no commit.
+fn is_failover_to_another(request: &FailoverRequest, me: &MemberName) -> bool {
+    if request.leader.is_some() || request.scheduled_at.is_some() {
+        return false;
+    }
+    request.candidate.as_ref().is_some_and(|candidate| candidate != me)
+}
+
+/// Whether a graceful demotion cannot begin or does not finish, so that a manual failover must stop the server immediately.
+fn is_demotion_blocked(c: &Cycle<'_>) -> bool {
+    let now = c.obs.cycle_started;
+    let health = &c.state.fitness.health;
+    // An interrupted rewind would leave the data unusable.
+    if c.obs.task.as_ref().is_some_and(|task| task.kind == TaskKind::Rewind) {
+        return false;
+    }
+    if health.is_failed() || health.stuck >= GRACE_PERIOD {
+        return true;
+    }
+    if let Some(task) = &c.obs.task {
+        let stalled_for = now.saturating_since(task.since).min(health.idle);
+        let is_demoting = task.kind == TaskKind::Demote;
         // A healthy leader is stepping down already, and waits for a hook or a session.
-        Some(task) if task.kind == TaskKind::Demote && fitness.health.unblocked => {
-            now >= task.since + longest_start_timeout(c.cfg).max(c.cfg.ttl) && stalled(task.since, GRACE_PERIOD)
+        if is_demoting && health.unblocked {
+            let timeout = longest_start_timeout(c.cfg).max(c.cfg.ttl);
+            return now >= task.since + timeout && stalled_for >= GRACE_PERIOD;
         }
-        Some(task) if task.kind == TaskKind::Demote || (task.kind == TaskKind::Restart && !is_starting) => {
-            stalled(task.since, c.cfg.health().hang_timeout)
+        // Any other shutdown may continue until it counts as hung.
+        let is_stopping_for_restart = task.kind == TaskKind::Restart && health.stage() != Some(Stage::Starting);
+        if is_demoting || is_stopping_for_restart {
+            return stalled_for >= c.cfg.health().hang_timeout;
         }
-        _ => fitness.unserved.is_some_and(|(since, _)| now >= since + GRACE_PERIOD),
-    };
-    (blocked || fitness.health.is_failed() || fitness.health.stuck >= GRACE_PERIOD).then_some(request)
+    }
+    let Some((not_serving_since, _)) = c.state.fitness.unserved else { return false };
+    now >= not_serving_since + GRACE_PERIOD
 }
 
 /// Releases the lock, after killing PostgreSQL unless it is known to accept no writes.
 fn step_down(c: &mut Cycle<'_>) {
     c.state.server.critical = Critical::Idle;
-    if is_idle_standby(c) || (matches!(c.obs.server.postmaster, Postmaster::SingleUser { .. }) && c.obs.task.is_none()) {
-        return c.release_lock();
+    let is_used_by_other_process = matches!(c.obs.server.postmaster, Postmaster::SingleUser { .. }) && c.obs.task.is_none();
+    if is_idle_standby(c) || is_used_by_other_process {
+        c.release_lock();
+        return;
     }
     // Without a lease no task can bring the primary up again.
     c.state.lock.lease = None;

@@ -19,17 +19,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Requests a switchover if new sessions fail on this server. Runs on the lock holder, after the renewal.
 pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
-    let fitness = &c.state.fitness;
-    if !fitness.health.fails_logins || c.paused() {
+    if !c.state.fitness.health.fails_logins || c.paused() {
         return Ok(());
     }
     // A scheduled switchover does not count: this switchover would invalidate it anyway.
     let has_request = c.failover().is_some_and(|key| key.request.scheduled_at.is_none());
-    let has_requested_recently = fitness.switchover_requested_at.is_some_and(|at| c.obs.cycle_started < at + RETRY_INTERVAL);
-    if has_request || has_requested_recently {
+    if has_request || has_requested_recently(c) {
         return Ok(());
     }
-    let why = fitness.health.summary();
+    let why = c.state.fitness.health.summary();
     let mut request = FailoverRequest { leader: Some(c.me().clone()), ..FailoverRequest::default() };
     let eligible = successors::eligible(c, Some(&request), None)?;
     let healthy: Vec<_> = eligible.iter().filter(|name| c.state.fitness.peers.is_healthy(name)).cloned().collect();
@@ -41,10 +39,16 @@ pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     if healthy.len() < eligible.len() {
         request.candidate = requests::best_candidate(c, &healthy);
     }
-    if c.written(Ask::WriteFailover(request, c.stored_request().map(|key| key.revision.clone())))? {
+    let expected_revision = c.stored_request().map(|key| key.revision.clone());
+    if c.written(Ask::WriteFailover(request, expected_revision))? {
         c.state.fitness.switchover_requested_at = Some(c.obs.cycle_started);
         c.warned(Rule::DemoteTooSlow, format!("requesting a switchover: {why}"));
         c.wake_at(c.now.moment);
     }
     Ok(())
+}
+
+fn has_requested_recently(c: &Cycle<'_>) -> bool {
+    let Some(requested_at) = c.state.fitness.switchover_requested_at else { return false };
+    c.obs.cycle_started < requested_at + RETRY_INTERVAL
 }

@@ -28,20 +28,29 @@ pub(super) fn is_idle_standby(c: &Cycle<'_>) -> bool {
 
 /// Counts a promotion attempt. Must be called before the attempt writes `/sync`.
 pub(crate) fn count_attempt(c: &mut Cycle<'_>) {
-    let trusted = c.cfg.synchronous_mode != SyncMode::Off && !c.view.sync.damaged && !rollback::is_suspected(c);
-    let elected_by = trusted.then(|| c.view.sync.record.clone());
-    let first =
-        Promotion { since: c.obs.cycle_started, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
+    let now = c.obs.cycle_started;
+    let elected_by = is_sync_key_trusted(c).then(|| c.view.sync.record.clone());
+    let first = Promotion { since: now, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
     let promotion = c.state.fitness.promotion.get_or_insert(first);
     promotion.attempts = promotion.attempts.saturating_add(1);
-    if c.obs.cycle_started < promotion.since + TIMEOUT || promotion.attempts <= 2 {
-        c.wake_at(c.obs.cycle_started + RETRY_INTERVAL);
+    if now < promotion.since + TIMEOUT || promotion.attempts <= 2 {
+        c.wake_at(now + RETRY_INTERVAL);
     }
+}
+
+/// Whether `/sync` is known to list the nodes that have every acknowledged commit. A damaged or rolled-back key must not be restored.
+fn is_sync_key_trusted(c: &Cycle<'_>) -> bool {
+    if c.cfg.synchronous_mode == SyncMode::Off {
+        return false;
+    }
+    !c.view.sync.damaged && !rollback::is_suspected(c)
 }
 
 /// Records whether this attempt is waiting for the server to load its `synchronous_standby_names`.
 pub(crate) fn note_preparation(c: &mut Cycle<'_>, names_pending: bool) {
-    c.state.fitness.promotion.iter_mut().for_each(|promotion| promotion.names_pending = names_pending);
+    if let Some(promotion) = &mut c.state.fitness.promotion {
+        promotion.names_pending = names_pending;
+    }
 }
 
 /// Whether the server has not loaded its `synchronous_standby_names` in time, while this node still holds the lock.
@@ -51,15 +60,24 @@ pub(crate) fn are_names_overdue(c: &Cycle<'_>) -> bool {
 
 /// Whether repeated attempts have failed to get a promotion request accepted in time.
 pub(super) fn is_promotion_overdue(c: &Cycle<'_>) -> bool {
-    let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + TIMEOUT;
-    is_idle_standby(c) && c.state.fitness.promotion.as_ref().is_some_and(overdue)
+    if !is_idle_standby(c) {
+        return false;
+    }
+    let Some(promotion) = &c.state.fitness.promotion else { return false };
+    promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + TIMEOUT
 }
 
-/// Returns the `/sync` record that this node was elected by, if it is still valid: the server has been in recovery ever since, so it has
-/// acknowledged no commit.
+/// Returns the `/sync` record that this node was elected by, if it is still valid.
 pub(super) fn restorable_key(c: &Cycle<'_>) -> Option<SyncRecord> {
-    let applies = is_idle_standby(c) && c.cfg.synchronous_mode != SyncMode::Off && !rollback::is_suspected(c);
-    c.state.fitness.promotion.as_ref().filter(|_| applies)?.elected_by.clone()
+    // Only a server that has been in recovery ever since the election has certainly acknowledged no commit.
+    if !is_idle_standby(c) {
+        return None;
+    }
+    if c.cfg.synchronous_mode == SyncMode::Off || rollback::is_suspected(c) {
+        return None;
+    }
+    let promotion = c.state.fitness.promotion.as_ref()?;
+    promotion.elected_by.clone()
 }
 
 /// Undoes the write to `/sync` that prepared a promotion, because it may prevent every other node from winning. Returns whether the lock

@@ -15,13 +15,13 @@
 use std::time::Duration;
 
 use dcs_core::Moment;
-use dcs_core::model::ServerState;
+use dcs_core::model::MemberName;
 
 use crate::decide::cycle::Cycle;
 use crate::decide::state::action::Command;
 use crate::decide::state::backoff::Backoff;
 use crate::decide::state::memory::UpstreamSeen;
-use crate::types::observation::Monitor;
+use crate::types::observation::{Monitor, Upstream};
 use crate::types::server::FollowPlan;
 
 /// Once the backoff reaches this delay, each nudge also terminates the WAL receiver. That first happens after 3 to 4 s, and each
@@ -38,33 +38,45 @@ pub(crate) fn nudge_if_upstream_is_back(c: &mut Cycle<'_>, plan: &FollowPlan) {
         return;
     };
     let before = before.filter(|seen| seen.name == upstream.name);
-    let running = c
-        .view
-        .members
-        .iter()
-        .find(|member| member.name == upstream.name.as_str())
-        .is_some_and(|member| member.record.state.as_deref() == Some(ServerState::Running.as_str()));
-    let disconnected = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if !standby.is_streaming());
-    let nudge = (running && disconnected && !c.paused()).then(|| when_to_nudge(before.as_ref(), c.now.moment));
-    let nudge = nudge.map(|nudge| {
-        if !nudge.is_due(c.now.moment) {
-            return nudge;
+    let running = is_running(c, upstream);
+    let mut nudge = None;
+    if running && needs_nudge(c) {
+        let now = c.now.moment;
+        let mut backoff = when_to_nudge(before.as_ref(), now);
+        if backoff.is_due(now) {
+            send_nudge(c, upstream, backoff);
+            backoff = backoff.done(now);
         }
-        c.info(format!("Waking up the startup process of PostgreSQL: {} is running and this node is not streaming from it", upstream.name));
-        if nudge.pause() >= RECEIVER_TIMEOUT {
-            c.push(Command::EndWalReceiver);
-            // The upstream may also have abandoned the timeline that it sent, without a change of leader.
-            c.arm_rewind_check();
-        }
-        c.push(Command::Nudge);
-        nudge.done(c.now.moment)
-    });
-    if let Some(nudge) = nudge {
-        c.wake_at(nudge.due());
+        c.wake_at(backoff.due());
+        nudge = Some(backoff);
     }
     c.state.replication.upstream = Some(UpstreamSeen { name: upstream.name.clone(), running, nudge });
 }
 
+/// Whether the member key of `upstream` shows a running server.
+fn is_running(c: &Cycle<'_>, upstream: &Upstream) -> bool {
+    let name = MemberName::from(upstream.name.as_str());
+    c.view.member(&name).is_some_and(|member| member.record.is_running())
+}
+
+/// Whether this server is a standby that does not stream, and maintenance mode is off.
+fn needs_nudge(c: &Cycle<'_>) -> bool {
+    let Monitor::Standby(standby) = &c.obs.server.monitor else { return false };
+    !standby.is_streaming() && !c.paused()
+}
+
+/// Wakes the startup process. If `backoff` shows that several nudges have had no effect, terminates the WAL receiver first.
+fn send_nudge(c: &mut Cycle<'_>, upstream: &Upstream, backoff: Backoff) {
+    c.info(format!("Waking up the startup process of PostgreSQL: {} is running and this node is not streaming from it", upstream.name));
+    if backoff.pause() >= RECEIVER_TIMEOUT {
+        c.push(Command::EndWalReceiver);
+        // The upstream may also have abandoned the timeline that it sent, without a change of leader.
+        c.arm_rewind_check();
+    }
+    c.push(Command::Nudge);
+}
+
+/// Returns the schedule for the next nudge. `before` is the upstream's state in the previous cycle.
 fn when_to_nudge(before: Option<&UpstreamSeen>, now: Moment) -> Backoff {
     match before {
         Some(seen) if !seen.running => Backoff::at(now),

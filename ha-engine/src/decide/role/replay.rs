@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{Member, Role};
+use dcs_core::model::{Member, Role, Timeline};
 
 use crate::decide::cycle::{Cycle, InterimUpstream};
 use crate::decide::state::action::{ReplayPriority, Task};
@@ -24,53 +24,87 @@ pub(crate) fn for_promotion(c: &mut Cycle<'_>) {
     if c.is_primary() {
         return;
     }
-    let is_requested = c.role() == Role::Promoted;
-    let is_prepared = matches!(c.task, Some(Task::Promote { .. }));
-    let is_in_progress = c.obs.task.as_ref().is_some_and(|task| matches!(task.kind, TaskKind::Promote { .. }));
-    if is_requested || is_prepared || is_in_progress {
+    if is_promoting(c) {
         c.chores.replay = Some(ReplayPriority::OncePromoting);
-    } else if blocks_first_commit(c) {
-        c.chores.replay = Some(ReplayPriority::Now);
-    } else if c.lock_is_mine() && c.state.lock.lease.is_some() && may_promote(c) && replays_own_log(c) {
-        // The holder of an inherited lock is promoted only when it knows the end of its WAL.
+    } else if blocks_first_commit(c) || blocks_own_promotion(c) {
         c.chores.replay = Some(ReplayPriority::Now);
     }
+}
+
+/// Whether the server has accepted a promotion request, or a promotion task is running or starts in this cycle.
+fn is_promoting(c: &Cycle<'_>) -> bool {
+    if c.role() == Role::Promoted || matches!(c.task, Some(Task::Promote { .. })) {
+        return true;
+    }
+    c.obs.task.as_ref().is_some_and(|task| matches!(task.kind, TaskKind::Promote { .. }))
+}
+
+/// Whether this lock holder's promotion waits for replay. The holder of an inherited lock is promoted only when it knows the end of its
+/// WAL.
+fn blocks_own_promotion(c: &Cycle<'_>) -> bool {
+    if !c.lock_is_mine() || c.state.lock.lease.is_none() {
+        return false;
+    }
+    may_promote(c) && replays_own_log(c)
 }
 
 /// Gives replay precedence after an election that this node has not won. The node's position may depend on its replay: a restarted standby
 /// does not know the end of its WAL, and no standby fetches WAL from another before it has replayed its own.
 pub(super) fn for_election(c: &mut Cycle<'_>) {
-    if !may_promote(c) || c.free_for() < ELECTION_DURATION + c.cfg.primary_race_backoff() {
+    if !may_promote(c) {
+        return;
+    }
+    // Another member may still win without this node.
+    if c.free_for() < ELECTION_DURATION + c.cfg.primary_race_backoff() {
         return;
     }
     let catches_up = matches!(c.interim_upstream, Some(InterimUpstream::Standby(_)));
-    let may_win_or_vote = match Electorate::of(&c.view, c.cfg) {
+    let is_position_awaited = replays_own_log(c) && may_win_or_vote(c);
+    if catches_up || is_position_awaited {
+        c.chores.replay = Some(ReplayPriority::Now);
+    }
+}
+
+fn may_win_or_vote(c: &Cycle<'_>) -> bool {
+    match Electorate::of(&c.view, c.cfg) {
         Some(electorate) => electorate.includes(c.me()),
         None => !c.obs.tags.nofailover(),
-    };
-    if catches_up || (replays_own_log(c) && may_win_or_vote) {
-        c.chores.replay = Some(ReplayPriority::Now);
     }
 }
 
 /// Whether a new primary in strict mode has no standby, and this standby cannot connect to it before it has replayed its backlog.
 fn blocks_first_commit(c: &Cycle<'_>) -> bool {
     let is_strict = c.cfg.synchronous_mode != SyncMode::Off && c.cfg.synchronous_mode_strict;
-    if !is_strict || !may_promote(c) || c.obs.tags.nosync() {
+    if !is_strict || !may_promote(c) {
         return false;
     }
-    let (Some(own), Some(leader_timeline)) = (c.state.timelines.own, c.state.timelines.leader) else {
-        return false;
-    };
-    let nudge = c.state.replication.upstream.as_ref().and_then(|upstream| upstream.nudge);
-    if own >= leader_timeline || nudge.is_none_or(|nudge| nudge.pause() < RECONNECTION_TIME) {
+    // This standby could not acknowledge commits anyway.
+    if c.obs.tags.nosync() {
         return false;
     }
-    let acknowledges = |member: &Member| {
-        let record = &member.record;
-        record.timeline == Some(leader_timeline) && record.replication_state.as_deref() == Some(STREAMING) && !record.tags.nosync()
-    };
-    !c.view.members.iter().any(acknowledges)
+    let Some(own_timeline) = c.state.timelines.own else { return false };
+    let Some(leader_timeline) = c.state.timelines.leader else { return false };
+    // This standby has already replayed up to the leader's timeline.
+    if own_timeline >= leader_timeline {
+        return false;
+    }
+    if !have_others_had_time_to_connect(c) {
+        return false;
+    }
+    !c.view.members.iter().any(|member| can_acknowledge_commits(member, leader_timeline))
+}
+
+/// Whether this standby has been disconnected from its running upstream for so long that the other standbys should have connected.
+fn have_others_had_time_to_connect(c: &Cycle<'_>) -> bool {
+    let Some(upstream) = &c.state.replication.upstream else { return false };
+    upstream.nudge.is_some_and(|nudge| nudge.pause() >= RECONNECTION_TIME)
+}
+
+/// Whether `member` streams `timeline` and may become a synchronous standby.
+fn can_acknowledge_commits(member: &Member, timeline: Timeline) -> bool {
+    let record = &member.record;
+    let streams_timeline = record.timeline == Some(timeline) && record.replication_state.as_deref() == Some(STREAMING);
+    streams_timeline && !record.tags.nosync()
 }
 
 fn may_promote(c: &Cycle<'_>) -> bool {
@@ -83,7 +117,7 @@ fn replays_own_log(c: &Cycle<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use dcs_core::model::{Revision, SyncRecord, Timeline};
+    use dcs_core::model::{Revision, SyncRecord};
     use serde_json::json;
 
     use super::ReplayPriority::{Now, OncePromoting};

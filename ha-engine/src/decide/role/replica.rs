@@ -1,6 +1,8 @@
 //! Rules for a node that follows another server.
 
-use dcs_core::model::{MemberName, Role, ServerState, Timeline};
+use std::cmp::Ordering;
+
+use dcs_core::model::{Member, MemberName, Role, ServerState, Timeline};
 
 use super::{missing_wal, reconnect};
 use crate::decide::cycle::{Cycle, InterimUpstream, Outcome};
@@ -20,81 +22,31 @@ const STARTING_CHECK_CYCLES: u128 = 6;
 /// Follows the upstream that the view calls for. Returns `demoted` as the status line if this node was a primary, otherwise `following`.
 pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: bool) -> Outcome {
     if reload {
-        c.reload(Reload::BeforeFollowing)?;
-        // The watch does not report what this load has already shown.
-        if failsafe::note_stops(c) && c.watch_members {
-            c.wake_at(c.now.moment);
-        }
+        reload_view(c)?;
     }
-    let primary = c.is_primary();
     // An operator has promoted a standby that was waiting for its rewind, so the result of its divergence check is outdated.
-    if primary && c.state.repair.rewind == RewindState::Need {
+    if c.is_primary() && c.state.repair.rewind == RewindState::Need {
         c.state.repair.rewind = RewindState::Initial;
     }
-    let rewind_pending = c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act();
     if c.paused() {
-        // PostgreSQL cannot cancel a promotion. The role must outlast maintenance mode, so that the server is then stopped or elected.
-        if !primary && c.state.server.promoting == Some(c.obs.server.postmaster) {
-            return Ok("waiting to become primary after promote...".to_owned());
-        }
-        if c.view.is_unlocked() || !rewind_pending {
-            if primary {
-                c.set_role(Role::Primary);
-                return Ok(c.noted(Rule::DemotePaused, "continue to run as primary without lock"));
-            }
-            // An operator has promoted this server, and may be stopping it.
-            let has_primary_data = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, .. });
-            if has_primary_data && !matches!(c.obs.server.monitor, Monitor::Standby(_)) {
-                return Ok(format!("no action. I am ({})", c.me()));
-            }
-            if c.role() != Role::StandbyLeader {
-                c.set_role(Role::Replica);
-            }
-            if matches!(Follower::in_cycle(c).node(&c.view), Node::Nobody) {
-                return Ok(format!("no action. I am ({})", c.me()));
-            }
+        if let Some(line) = leave_unchanged_while_paused(c) {
+            return Ok(line);
         }
     } else if c.obs.server.is_or_becomes_primary() {
-        if let Some(section) = &c.cfg.standby_cluster {
-            demote_cluster(c, section);
-            return Ok(demoted.to_owned());
-        }
         // A server that has accepted a promotion request counts as a primary.
-        c.arm_rewind_check();
-        c.state.lock.lease = None;
-        c.push(Command::Demote(DemoteKind::ImmediateNoLock));
-        return Ok(c.noted(Rule::DemoteNoLock, demoted));
+        return Ok(demote_primary(c, demoted));
     }
-    // The remote cluster may have moved to a timeline that the standby leader has not seen.
-    if c.cfg.standby_cluster.is_some()
-        && let Some(next) = c.state.timelines.leader.map(|timeline| Timeline(timeline.0.saturating_add(1)))
-        && matches!(c.need(Ask::HistoryFile(next))?, Answer::HistoryFile(Some(_)))
-    {
-        c.arm_rewind_check();
-    }
-    if !c.paused() && is_check_due_while_starting(c) {
+    if has_remote_changed_timeline(c)? || is_check_due_while_starting(c) {
         c.arm_rewind_check();
     }
     // A standby that waits for WAL of an abandoned timeline would never finish starting.
     if let Some(line) = rewind::rewind_or_reinitialize(c)? {
         return Ok(line);
     }
-    if !c.obs.server.state.is_starting() {
-        let replay_paused = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.replay_paused);
-        if !c.paused() && replay_paused && c.obs.server.major_version.is_some_and(|version| version >= 140_000) {
-            c.info("Resuming paused WAL replay for PostgreSQL 14+");
-            c.push(Command::ResumeReplay);
-            c.note(Record::new(Rule::ReplayResumed, "resuming paused WAL replay"));
-        }
-    }
-    let plan = match c.interim_upstream.take().filter(|_| c.view.is_unlocked()) {
-        Some(InterimUpstream::Current) => return Ok(following.to_owned()),
-        // That standby may have no slot for this node.
-        Some(InterimUpstream::Standby(source)) => FollowPlan { upstream: Some(source), ..plan_nobody() },
-        None => plan(c),
-    };
+    resume_paused_replay(c);
+    let Some(plan) = choose_plan(c) else { return Ok(following.to_owned()) };
     // The lock names an absent member. Keep the current upstream.
-    if plan.role == Role::Replica && plan.upstream.is_none() && !c.obs.tags.nostream() {
+    if lacks_upstream(c, &plan) {
         if c.cfg.standby_cluster.is_some() {
             return Ok("continue following the old known standby leader".to_owned());
         }
@@ -102,47 +54,154 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
             return Ok(following.to_owned());
         }
     }
+    let line = apply_plan(c, plan)?;
+    Ok(line.unwrap_or_else(|| following.to_owned()))
+}
+
+fn reload_view(c: &mut Cycle<'_>) -> Outcome<()> {
+    c.reload(Reload::BeforeFollowing)?;
+    // The watch does not report the stops that this load has already shown.
+    let has_new_stop = failsafe::note_stops(c);
+    if has_new_stop && c.watch_members {
+        c.wake_at(c.now.moment);
+    }
+    Ok(())
+}
+
+/// Records the server's role in maintenance mode. Returns a status line if the server must be left as it is.
+fn leave_unchanged_while_paused(c: &mut Cycle<'_>) -> Option<String> {
+    // PostgreSQL cannot cancel a promotion. The role must outlast maintenance mode, so that the server is then stopped or elected.
+    if !c.is_primary() && c.state.server.promoting == Some(c.obs.server.postmaster) {
+        return Some("waiting to become primary after promote...".to_owned());
+    }
+    // A pending rewind continues as long as there is a leader.
+    let is_rewind_pending = c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act();
+    if is_rewind_pending && !c.view.is_unlocked() {
+        return None;
+    }
+    if c.is_primary() {
+        c.set_role(Role::Primary);
+        return Some(c.noted(Rule::DemotePaused, "continue to run as primary without lock"));
+    }
+    // An operator has promoted this server, and may be stopping it.
+    let has_primary_data = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, .. });
+    if has_primary_data && !matches!(c.obs.server.monitor, Monitor::Standby(_)) {
+        return Some(format!("no action. I am ({})", c.me()));
+    }
+    if c.role() != Role::StandbyLeader {
+        c.set_role(Role::Replica);
+    }
+    // Without a node to follow, the standby keeps its current upstream.
+    if matches!(Follower::in_cycle(c).node(&c.view), Node::Nobody) {
+        return Some(format!("no action. I am ({})", c.me()));
+    }
+    None
+}
+
+/// Demotes a primary that lacks the lock, or whose cluster was made a standby cluster. Returns `line` as the status line.
+fn demote_primary(c: &mut Cycle<'_>, line: &str) -> String {
+    if let Some(section) = &c.cfg.standby_cluster {
+        demote_cluster(c, section);
+        return line.to_owned();
+    }
+    c.arm_rewind_check();
+    c.state.lock.lease = None;
+    c.push(Command::Demote(DemoteKind::ImmediateNoLock));
+    c.noted(Rule::DemoteNoLock, line)
+}
+
+/// Whether the remote cluster of a standby cluster has moved to a timeline that the standby leader has not seen. This node then has the
+/// history file of that timeline.
+fn has_remote_changed_timeline(c: &Cycle<'_>) -> Outcome<bool> {
+    if c.cfg.standby_cluster.is_none() {
+        return Ok(false);
+    }
+    let Some(leader_timeline) = c.state.timelines.leader else { return Ok(false) };
+    let next_timeline = Timeline(leader_timeline.0.saturating_add(1));
+    let response = c.need(Ask::HistoryFile(next_timeline))?;
+    Ok(matches!(response, Answer::HistoryFile(Some(_))))
+}
+
+/// Resumes paused WAL replay on PostgreSQL 14 and later, except in maintenance mode.
+fn resume_paused_replay(c: &mut Cycle<'_>) {
+    if c.paused() || c.obs.server.state.is_starting() {
+        return;
+    }
+    let Monitor::Standby(standby) = &c.obs.server.monitor else { return };
+    let is_14_or_later = c.obs.server.major_version.is_some_and(|version| version >= 140_000);
+    if standby.replay_paused && is_14_or_later {
+        c.info("Resuming paused WAL replay for PostgreSQL 14+");
+        c.push(Command::ResumeReplay);
+        c.note(Record::new(Rule::ReplayResumed, "resuming paused WAL replay"));
+    }
+}
+
+/// Returns the plan to follow, or `None` if the standby keeps its current upstream until there is a leader.
+fn choose_plan(c: &mut Cycle<'_>) -> Option<FollowPlan> {
+    let interim_upstream = c.interim_upstream.take();
+    // A node may have taken the lock since the election chose that upstream.
+    if !c.view.is_unlocked() {
+        return Some(plan(c));
+    }
+    match interim_upstream {
+        Some(InterimUpstream::Current) => None,
+        // That standby may have no slot for this node.
+        Some(InterimUpstream::Standby(source)) => Some(FollowPlan { upstream: Some(source), ..plan_nobody() }),
+        None => Some(plan(c)),
+    }
+}
+
+/// Whether `plan` leaves a replica without an upstream, although the replica is meant to stream.
+fn lacks_upstream(c: &Cycle<'_>, plan: &FollowPlan) -> bool {
+    let should_stream = plan.role == Role::Replica && !c.obs.tags.nostream();
+    should_stream && plan.upstream.is_none()
+}
+
+/// Reconfigures the standby if `plan` is not in effect yet. Returns a status line if the standby waits or is repaired instead.
+fn apply_plan(c: &mut Cycle<'_>, plan: FollowPlan) -> Outcome<Option<String>> {
     let diff = recovery_diff(c, &plan)?;
-    if diff != RecoveryDiff::None {
-        if let Some(line) = compare_before_following(c, &plan)? {
-            return Ok(line);
-        }
-        let upstream = plan.upstream.as_ref().map_or("nobody", |upstream| upstream.name.as_str());
-        c.note(Record::new(Rule::Follow, format!("following {upstream} from now on")).fact("by", format!("{diff:?}").to_lowercase()));
+    if diff == RecoveryDiff::None {
+        return continue_following(c, &plan);
     }
-    match diff {
-        RecoveryDiff::Restart => {
-            c.arm_rewind_check();
-            c.task = Some(Task::Follow { name: "changing primary_conninfo and restarting", plan });
-        }
-        RecoveryDiff::Reload => {
-            c.arm_rewind_check();
-            c.push(Command::FollowByReload(plan));
-        }
-        RecoveryDiff::None => {
-            let leads = |role| role == Role::StandbyLeader;
-            let is_role_change = leads(plan.role) != leads(c.role());
-            c.set_role(plan.role);
-            if is_role_change {
-                c.push(Command::Call(CallbackEvent::RoleChange));
-            }
-            // The leader was promoted again after a crash, or this node followed the archive or its upstream to another timeline.
-            if let (Some(own), Some(leader)) = (c.state.timelines.own, c.state.timelines.leader)
-                && own != leader
-                && !c.state.repair.rewind.is_open()
-            {
-                c.arm_rewind_check();
-                if let Some(line) = rewind::rewind_or_reinitialize(c)? {
-                    return Ok(line);
-                }
-            }
-            if let Some(line) = missing_wal::decide(c, &plan) {
-                return Ok(line);
-            }
-            reconnect::nudge_if_upstream_is_back(c, &plan);
+    if let Some(line) = compare_before_following(c, &plan)? {
+        return Ok(Some(line));
+    }
+    let upstream = plan.upstream.as_ref().map_or("nobody", |upstream| upstream.name.as_str());
+    c.note(Record::new(Rule::Follow, format!("following {upstream} from now on")).fact("by", format!("{diff:?}").to_lowercase()));
+    c.arm_rewind_check();
+    if diff == RecoveryDiff::Restart {
+        c.task = Some(Task::Follow { name: "changing primary_conninfo and restarting", plan });
+    } else {
+        c.push(Command::FollowByReload(plan));
+    }
+    Ok(None)
+}
+
+/// Checks that a standby whose `plan` is in effect can replicate. Returns a status line if the standby is repaired.
+fn continue_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
+    let was_standby_leader = c.role() == Role::StandbyLeader;
+    let is_standby_leader = plan.role == Role::StandbyLeader;
+    c.set_role(plan.role);
+    if is_standby_leader != was_standby_leader {
+        c.push(Command::Call(CallbackEvent::RoleChange));
+    }
+    // The leader was promoted again after a crash, or this node followed the archive or its upstream to another timeline.
+    if is_on_other_timeline_than_leader(c) && !c.state.repair.rewind.is_open() {
+        c.arm_rewind_check();
+        if let Some(line) = rewind::rewind_or_reinitialize(c)? {
+            return Ok(Some(line));
         }
     }
-    Ok(following.to_owned())
+    if let Some(line) = missing_wal::decide(c, plan) {
+        return Ok(Some(line));
+    }
+    reconnect::nudge_if_upstream_is_back(c, plan);
+    Ok(None)
+}
+
+fn is_on_other_timeline_than_leader(c: &Cycle<'_>) -> bool {
+    let Some(own_timeline) = c.state.timelines.own else { return false };
+    c.state.timelines.leader.is_some_and(|leader_timeline| leader_timeline != own_timeline)
 }
 
 /// Records which postmaster is being promoted. In maintenance mode an operator may replace it with an ordinary standby.
@@ -157,8 +216,15 @@ pub(crate) fn note_promoting_postmaster(c: &mut Cycle<'_>) {
 /// Disconnects a standby that can neither follow nor be promoted yet from its former upstream. That upstream may be
 /// reinitialized meanwhile, and would then send WAL of an unchecked history.
 pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
-    let may_leave = !c.paused() && c.obs.rewind_policy.can_act() && !(c.role() == Role::StandbyLeader && c.lock_is_mine());
-    if may_leave && recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
+    if c.paused() || !c.obs.rewind_policy.can_act() {
+        return Ok(());
+    }
+    // A standby leader stays connected to its remote cluster.
+    if c.role() == Role::StandbyLeader && c.lock_is_mine() {
+        return Ok(());
+    }
+    // Disconnecting is not worth a restart.
+    if recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
         c.push(Command::FollowByReload(plan_nobody()));
     }
     Ok(())
@@ -168,25 +234,35 @@ pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
 /// wait for `primary_start_timeout`, so it is cancelled after `ttl` to let the standby follow the new upstream.
 pub(crate) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome<()> {
     let server = &c.obs.server;
-    let waits = server.state == ServerState::Starting && server.postmaster.is_running() && server.since >= task.since;
-    if !waits || server.role != Role::Replica || c.cfg.standby_cluster.is_some() {
+    let is_starting = server.state == ServerState::Starting && server.postmaster.is_running();
+    let was_started_by_task = server.since >= task.since;
+    if !is_starting || !was_started_by_task {
         return Ok(());
     }
+    if server.role != Role::Replica || c.cfg.standby_cluster.is_some() {
+        return Ok(());
+    }
+    // The standby is left alone unless it has a new upstream to follow.
     let plan = plan(c);
     if plan.upstream.is_none() || recovery_diff(c, &plan)? == RecoveryDiff::None {
         return Ok(());
     }
-    if task.kind == TaskKind::Restart && !c.paused() && c.now.moment >= server.since + c.cfg.ttl {
+    let is_overdue_restart = task.kind == TaskKind::Restart && c.now.moment >= server.since + c.cfg.ttl;
+    if is_overdue_restart && !c.paused() {
         c.push(Command::CancelTask);
     }
     leave_former_upstream(c)
 }
 
 /// Whether a standby that is still starting is due for a divergence check. Its timeline cannot be queried, so a repeated promotion
-/// of the leader would otherwise go unnoticed.
+/// of the leader would otherwise go unnoticed. No check is due in maintenance mode.
 fn is_check_due_while_starting(c: &Cycle<'_>) -> bool {
-    let periods = c.now.moment.saturating_since(c.obs.server.since).as_millis() / c.cfg.loop_wait.as_millis().max(1);
-    c.obs.server.state.is_starting() && periods > 0 && periods.is_multiple_of(STARTING_CHECK_CYCLES)
+    if c.paused() || !c.obs.server.state.is_starting() {
+        return false;
+    }
+    let starting_for = c.now.moment.saturating_since(c.obs.server.since);
+    let cycles = starting_for.as_millis() / c.cfg.loop_wait.as_millis().max(1);
+    cycles > 0 && cycles.is_multiple_of(STARTING_CHECK_CYCLES)
 }
 
 /// Runs a divergence check before a standby follows a leader whose timeline is not newer than its own, or whose history may contain
@@ -202,32 +278,47 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     if awaits_promotion(c) {
         return wait_for_comparison(c, &leader.name, "the timelines cannot be compared until it is a primary");
     }
-    let own = c.own_timeline()?;
-    let timelines = leader.record.timeline.zip(own);
-    let older = timelines.is_some_and(|(theirs, own)| theirs < own);
-    let same = leader.record.role() == Some(Role::Primary) && timelines.is_some_and(|(theirs, own)| theirs == own);
-    let may_collide = plan.upstream.is_some() && shared_timeline::is_in_doubt(c, &leader.name, own);
-    if !older && !same && !may_collide {
+    let own_timeline = c.own_timeline()?;
+    let order = compare_timeline(&leader, own_timeline);
+    let is_leader_older = order == Some(Ordering::Less);
+    // A leader that is still a standby has yet to begin its own timeline, so an equal ID matters only on a primary.
+    let is_primary_on_same_id = order == Some(Ordering::Equal) && leader.record.role() == Some(Role::Primary);
+    let is_leader_not_newer = is_leader_older || is_primary_on_same_id;
+    let may_collide = plan.upstream.is_some() && shared_timeline::is_in_doubt(c, &leader.name, own_timeline);
+    if !is_leader_not_newer && !may_collide {
         return Ok(None);
     }
     c.arm_rewind_check();
     if let Some(line) = rewind::rewind_or_reinitialize(c)? {
         return Ok(Some(line));
     }
-    let reason = match c.state.repair.rewind {
-        RewindState::Check if older => "it is on an older timeline, and the timelines cannot be compared now",
-        RewindState::Check if may_collide && shared_timeline::awaits_comparison(c, &leader, plan)? => {
-            "the timelines must be compared first, and it is not reachable as a primary"
-        }
-        _ => return Ok(None),
-    };
-    wait_for_comparison(c, &leader.name, reason)
+    // The standby waits only while the check has no result.
+    if c.state.repair.rewind != RewindState::Check {
+        return Ok(None);
+    }
+    if is_leader_older {
+        return wait_for_comparison(c, &leader.name, "it is on an older timeline, and the timelines cannot be compared now");
+    }
+    if may_collide && shared_timeline::awaits_comparison(c, &leader, plan)? {
+        return wait_for_comparison(c, &leader.name, "the timelines must be compared first, and it is not reachable as a primary");
+    }
+    Ok(None)
+}
+
+/// Returns the order of the leader's published timeline relative to `own_timeline`, if both are known.
+fn compare_timeline(leader: &Member, own_timeline: Option<Timeline>) -> Option<Ordering> {
+    let theirs = leader.record.timeline?;
+    let own = own_timeline?;
+    Some(theirs.cmp(&own))
 }
 
 /// Keeps a cascading standby from connecting to an upstream whose timeline ID may collide with its own. Without a leader, the histories
 /// cannot be compared.
 fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
-    let Some(upstream) = plan.upstream.as_ref().filter(|_| !c.paused()) else { return Ok(None) };
+    if c.paused() {
+        return Ok(None);
+    }
+    let Some(upstream) = &plan.upstream else { return Ok(None) };
     let upstream = MemberName::from(upstream.name.as_str());
     if !shared_timeline::is_in_doubt(c, &upstream, c.own_timeline()?) {
         return Ok(None);
