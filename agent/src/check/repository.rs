@@ -55,7 +55,7 @@ pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
         ));
     }
     if let Some(lack) = &report.lack_of_space {
-        let fix = "enlarge the volume, or know \"Restore without room for a copy\" in the manual";
+        let fix = "enlarge the volume, or see \"Restore without room for a copy\" in the manual";
         found.push(Warning.finding("restore.space", format!("`quoratectl restore` would not fit beside the data: {lack}"), fix));
     }
     found

@@ -486,8 +486,8 @@ server_tls_cert_file = {etc}/router.crt
 server_tls_key_file = {etc}/router.key
 "
     );
-    let own = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
-    let local_rules = ["127.0.0.0/8", "::1/128"].map(String::from).into_iter().chain(local_rules).map(|network| client_rule(&network));
+    let own_network = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
+    let local_rules = ["127.0.0.0/8", "::1/128"].map(String::from).into_iter().chain(own_network).map(|network| client_rule(&network));
     let rules = lines(0, local_rules.chain(client_rules(cluster)));
     let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", rules), ("userlist.txt", database::user_list(cluster))];
     (section, files.map(|(name, content)| (name.to_owned(), content)).into())

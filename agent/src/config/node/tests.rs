@@ -136,7 +136,7 @@ proptest! {
 
 #[test]
 fn standby_cluster_uses_its_own_replica_methods() {
-    let mut tree = good();
+    let mut tree = valid_config();
     tree["postgresql"]["create_replica_methods"] = json!(["wal_g", "basebackup"]);
     tree["postgresql"]["wal_g"] = json!({"command": "wal-g", "no_leader": true});
     tree["postgresql"]["barman"] = json!({"command": "barman recover"});
