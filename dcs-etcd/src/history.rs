@@ -133,8 +133,9 @@ mod tests {
         Header { cluster, term, revision }
     }
 
+    /// Must hold: case 10
     #[test]
-    fn hard_case_10_server_with_older_term_is_stale() {
+    fn server_with_older_term_is_stale() {
         let mut tracker = Tracker::default();
         assert_eq!(tracker.observe(header(1, 5, 10), ONE), Recency::Current);
         assert_eq!(tracker.observe(header(1, 6, 10), ONE), Recency::Current);

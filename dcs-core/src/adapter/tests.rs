@@ -76,8 +76,9 @@ async fn leader_of(dcs: &KeyValueDcs) -> Leader {
     dcs.load(soon()).await.unwrap().leader.unwrap()
 }
 
+/// Must hold: case 8
 #[tokio::test(start_paused = true)]
-async fn hard_case_8_acquire_with_lost_response_reads_back_as_won() {
+async fn acquire_with_lost_response_reads_back_as_won() {
     let fixture = Fixture::new();
     fixture.plan.next(Some(Call::Acquire), Fault::DropAnswer);
     assert!(won(fixture.a.attempt_to_acquire_leader(soon()).await));
@@ -191,8 +192,9 @@ async fn restarted_agent_reclaims_lock_only_by_renewal() {
     assert_eq!((view.leader_name(), view.members.len()), (Some(&"a".into()), 1), "the old handle took nothing along");
 }
 
+/// Must hold: case 6
 #[tokio::test(start_paused = true)]
-async fn hard_case_6_briefly_denied_renewal_is_retried() {
+async fn briefly_denied_renewal_is_retried() {
     let fixture = Fixture::new();
     assert!(won(fixture.a.attempt_to_acquire_leader(soon()).await));
     let leader = leader_of(&fixture.a).await;
@@ -209,8 +211,9 @@ async fn hard_case_6_briefly_denied_renewal_is_retried() {
 }
 
 /// The attempt whose response was lost has already rebound the key to this process's handle.
+/// Must hold: case 7
 #[tokio::test(start_paused = true)]
-async fn hard_case_7_renewal_succeeds_despite_lost_response() {
+async fn renewal_succeeds_despite_lost_response() {
     let fixture = Fixture::new();
     assert!(won(fixture.a.attempt_to_acquire_leader(soon()).await));
     let before = leader_of(&fixture.b).await;

@@ -154,9 +154,10 @@ async fn survives(cluster: &Cluster, number: usize, code: i32, message: &str) {
     assert_eq!(a.proxy.done(), CYCLE_METHODS.len() * 2 - 1);
 }
 
+/// Must hold: case 5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hard_case_5_leader_keeps_lock_and_lease_through_errors() {
-    if !can_run("hard_case_5_leader_keeps_lock_and_lease_through_errors") {
+async fn leader_keeps_lock_and_lease_through_errors() {
+    if !can_run("leader_keeps_lock_and_lease_through_errors") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;

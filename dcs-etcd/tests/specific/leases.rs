@@ -35,9 +35,10 @@ async fn member_key_shares_lease_and_survives_lock_release() {
     assert_eq!(existing(&a, MEMBER).await, member);
 }
 
+/// Must hold: case 9
 #[tokio::test]
-async fn hard_case_9_revoked_lease_is_replaced_and_free_lock_retaken() {
-    if !can_run("hard_case_9_revoked_lease_is_replaced_and_free_lock_retaken") {
+async fn revoked_lease_is_replaced_and_free_lock_retaken() {
+    if !can_run("revoked_lease_is_replaced_and_free_lock_retaken") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;

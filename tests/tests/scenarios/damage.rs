@@ -33,8 +33,9 @@ async fn foreign_data_directory_is_refused_and_left_untouched(store: StoreKind) 
     cluster.finish(Loss::None).await
 }
 
+/// Must hold: case 13
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn hard_case_13_damaged_keys_cause_no_demotion(store: StoreKind) -> Result<()> {
+async fn damaged_keys_cause_no_demotion(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster().context("a postmaster")?;
@@ -82,8 +83,9 @@ async fn switchover_request_with_unparsable_time_is_ignored(store: StoreKind) ->
 }
 
 /// Covered in CI by `a_leader_writes_the_configuration_that_the_store_has_lost`.
+/// Must hold: case 11
 #[scenario(extended(etcd, raft), safety)]
-async fn hard_case_11_leader_repopulates_a_wiped_store(store: StoreKind) -> Result<()> {
+async fn leader_repopulates_a_wiped_store(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let identifier = leader.ask("SELECT system_identifier FROM pg_control_system()").await?;

@@ -93,9 +93,9 @@ pub(crate) async fn survive_store_outage(cluster: &Cluster) -> Result<()> {
 }
 
 /// When the store returns, the leader, the timeline and every postmaster are unchanged.
-/// Must hold: R2-5
+/// Must hold: R2-5, case 93
 #[scenario(ci, safety)]
-async fn hard_case_93_failsafe_mode_keeps_writes_through_store_outage() -> Result<()> {
+async fn failsafe_mode_keeps_writes_through_store_outage() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
     eventually_failsafe_lists_all(&cluster).await?;
     survive_store_outage(&cluster).await?;
@@ -119,8 +119,9 @@ async fn promise_record(cluster: &Cluster, node: &Node) -> Result<Value> {
 }
 
 /// Covered in CI by `a_primary_stops_when_somebody_does_not`.
+/// Must hold: case 93
 #[scenario(extended, safety)]
-async fn hard_case_93_unreachable_replica_ends_failsafe_mode() -> Result<()> {
+async fn unreachable_replica_ends_failsafe_mode() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
     eventually_failsafe_lists_all(&cluster).await?;
     let leader = cluster.leader().await?;
@@ -140,8 +141,9 @@ async fn hard_case_93_unreachable_replica_ends_failsafe_mode() -> Result<()> {
 
 /// Only the leader loses the store. Its lock expires, but no replica acquires it.
 /// Covered in CI by `hard_case_94_a_view_without_a_leader_is_completed_with_the_one_that_was_promised`.
+/// Must hold: case 94
 #[scenario(extended, safety)]
-async fn hard_case_94_leader_partitioned_from_store_is_not_replaced() -> Result<()> {
+async fn leader_partitioned_from_store_is_not_replaced() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).with_links().start().await?;
     eventually_failsafe_lists_all(&cluster).await?;
     let leader = cluster.leader().await?;

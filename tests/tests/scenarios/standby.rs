@@ -80,9 +80,9 @@ async fn roles(cluster: &Cluster) -> Result<Vec<(String, String)>> {
 
 /// The timeline comparison with the upstream cluster tries all of its hosts, and finds the primary among them.
 /// Covered in CI by `who_wins_the_race_becomes_the_standby_leader`.
-/// Must hold: SAF19, G5
+/// Must hold: SAF19, G5, case 60
 #[scenario(extended(etcd), safety)]
-async fn hard_case_60_standby_cluster_survives_leader_and_upstream_loss(store: StoreKind) -> Result<()> {
+async fn standby_cluster_survives_leader_and_upstream_loss(store: StoreKind) -> Result<()> {
     let main = Cluster::builder().store(store).named("main", "pg").members(2).times(Times::steady()).start().await?;
     let primary = main.leader().await?;
     let dr = standby_of(&main, store, &json!({})).await?;

@@ -30,9 +30,9 @@ fn has_journal_entry(outcome: &Outcome, rule: Rule) -> bool {
 }
 
 /// The store is unresponsive for longer than `ttl`. A node is promoted only after the store returns.
-/// Must hold: LIV9
+/// Must hold: LIV9, case 1
 #[test]
-fn hard_case_1_long_store_outage_makes_cluster_read_only() {
+fn long_store_outage_makes_cluster_read_only() {
     let outcome = play(Mode::Async, vec![fault(5, 60, FaultKind::StoreSilent)]);
     assert!(has_journal_entry(&outcome, Rule::DemoteStoreLost));
     let promoted = promotions(&outcome);
@@ -42,17 +42,18 @@ fn hard_case_1_long_store_outage_makes_cluster_read_only() {
 }
 
 /// The leader's machine fails, and its two standbys are equal.
-/// Must hold: LIV1
+/// Must hold: LIV1, case 17
 #[test]
-fn hard_case_17_exactly_one_of_two_equal_standbys_wins() {
+fn exactly_one_of_two_equal_standbys_wins() {
     let outcome = play(Mode::Async, vec![fault(5, 90, FaultKind::MachineDies(A))]);
     let promoted = promotions(&outcome);
     assert!(promoted.len() == 1 && promoted[0].0 != "a", "{promoted:?}");
     assert!(promoted[0].1 <= seconds(5 + 30 + 5), "within ttl and five seconds: {promoted:?}");
 }
 
+/// Must hold: case 20
 #[test]
-fn hard_case_20_frozen_leader_is_replaced_and_demotes_on_resume() {
+fn frozen_leader_is_replaced_and_demotes_on_resume() {
     for mode in [Mode::Async, Mode::On, Mode::Quorum] {
         let outcome = play(mode, vec![fault(5, 60, FaultKind::AgentStalls(A))]);
         let promoted = promotions(&outcome);
@@ -61,16 +62,17 @@ fn hard_case_20_frozen_leader_is_replaced_and_demotes_on_resume() {
     }
 }
 
+/// Must hold: case 37
 #[test]
-fn hard_case_37_crashed_primary_restarts_on_the_same_timeline() {
+fn crashed_primary_restarts_on_the_same_timeline() {
     let outcome = play(Mode::Async, vec![fault(5, 1, FaultKind::PostgresDies(A))]);
     assert_eq!(promotions(&outcome), []);
     assert!(happened(&outcome, Event::StartedAsPrimary("a")));
 }
 
-/// Must hold: LIV2, P7-4
+/// Must hold: LIV2, P7-4, case 50
 #[test]
-fn hard_case_50_cleanly_stopped_primary_rejoins_without_rewind() {
+fn cleanly_stopped_primary_rejoins_without_rewind() {
     for mode in [Mode::Async, Mode::On, Mode::Quorum] {
         let outcome = play(mode, vec![fault(5, 30, FaultKind::AgentEnds(A))]);
         let promoted = promotions(&outcome);
@@ -80,8 +82,9 @@ fn hard_case_50_cleanly_stopped_primary_rejoins_without_rewind() {
     }
 }
 
+/// Must hold: case 70
 #[test]
-fn hard_case_70_losing_leader_and_synchronous_standby_blocks_promotion() {
+fn losing_leader_and_synchronous_standby_blocks_promotion() {
     let outcome = play(Mode::On, vec![fault(5, 120, FaultKind::MachineDies(A)), fault(5, 60, FaultKind::MachineDies(Target::Synchronous))]);
     let other = if happened(&outcome, Event::Began(FaultKind::MachineDies(Target::Node("b")))) { "b" } else { "c" };
     let promoted = promotions(&outcome);
@@ -90,8 +93,9 @@ fn hard_case_70_losing_leader_and_synchronous_standby_blocks_promotion() {
 }
 
 /// The frozen leader resumes while its successor's agent is frozen too.
+/// Must hold: case 21
 #[test]
-fn hard_case_21_primary_on_old_timeline_does_not_reacquire_lock() {
+fn primary_on_old_timeline_does_not_reacquire_lock() {
     for mode in [Mode::On, Mode::Quorum] {
         let first = fault(5, 100, FaultKind::AgentStalls(A));
         let successor = promotions(&play(mode, vec![first]))[0].0;
@@ -107,8 +111,9 @@ fn hard_case_21_primary_on_old_timeline_does_not_reacquire_lock() {
 }
 
 /// `a` fails with a long WAL tail that no other node has. Its successor fails too, and `a` returns first.
+/// Must hold: case 23
 #[test]
-fn hard_case_23_newest_timeline_beats_longer_abandoned_timeline() {
+fn newest_timeline_beats_longer_abandoned_timeline() {
     let first = [fault(5, 30, FaultKind::CutReplication(A)), fault(30, 80, FaultKind::MachineDies(A))];
     let successor = promotions(&play(Mode::Async, first.to_vec()))[0].0;
     let mut faults = first.to_vec();
@@ -120,9 +125,9 @@ fn hard_case_23_newest_timeline_beats_longer_abandoned_timeline() {
 
 /// The successor of `a` fails as soon as it is promoted, before it publishes its timeline. The next leader skips that timeline ID if
 /// its agent has seen the successor's lock or `/history` has its reservation, and otherwise reuses it.
-/// Must hold: X28
+/// Must hold: X28, case 58
 #[test]
-fn hard_case_58_node_with_colliding_timeline_id_is_reinitialized() {
+fn node_with_colliding_timeline_id_is_reinitialized() {
     let first = fault(5, 200, FaultKind::MachineDies(A));
     let (successor, at) = promotions(&play(Mode::Async, vec![first]))[0];
     let dies = Fault { at: at + Duration::from_millis(20), lasts: seconds(100), kind: FaultKind::MachineDies(Target::Node(successor)) };
@@ -144,8 +149,9 @@ fn hard_case_58_node_with_colliding_timeline_id_is_reinitialized() {
 }
 
 /// In strict mode the standbys are stopped one after the other, and then the leader fails.
+/// Must hold: case 71
 #[test]
-fn hard_case_71_only_the_last_stopped_standby_is_promoted() {
+fn only_the_last_stopped_standby_is_promoted() {
     let stops = |name, at| fault(at, 70 - at, FaultKind::AgentEnds(Target::Node(name)));
     let outcome = play(
         Mode::Strict,
@@ -157,8 +163,9 @@ fn hard_case_71_only_the_last_stopped_standby_is_promoted() {
 }
 
 /// `c` receives WAL but cannot flush it, so it is a voter that lacks the commits that `b` has acknowledged. Then `a` and `b` fail.
+/// Must hold: case 73
 #[test]
-fn hard_case_73_voter_with_missing_commits_is_not_promoted() {
+fn voter_with_missing_commits_is_not_promoted() {
     let faults = vec![
         fault(5, 60, FaultKind::DiskStalls(Target::Node("c"))),
         fault(30, 120, FaultKind::MachineDies(Target::Node("b"))),

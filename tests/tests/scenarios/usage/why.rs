@@ -58,8 +58,9 @@ async fn why_explains_the_outcome_of_a_failover(store: StoreKind) -> Result<()> 
 }
 
 /// Every candidate lags too far behind, so none wins the election.
+/// Must hold: case 18
 #[scenario(extended)]
-async fn hard_case_18_every_ineligible_candidate_reports_its_reason() -> Result<()> {
+async fn every_ineligible_candidate_reports_its_reason() -> Result<()> {
     let dynamic = json!({"maximum_lag_on_failover": 100_000});
     let cluster = Cluster::builder().store(StoreKind::Etcd).times(Times::steady()).with_links().dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
