@@ -18,10 +18,8 @@ use dcs_core::keys::ClusterPath;
 use dcs_core::memory::Server;
 use dcs_core::model::{Lsn, MemberName};
 use dcs_core::{BootClock, Deadline};
-use ha_engine::decide::failsafe::exclusion::FailsafeCall;
-use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
 use ha_engine::driver::{Engine, Parts};
-use ha_engine::ports::{NoLeaseGuard, Peers};
+use ha_engine::ports::{FailsafeCall, NoLeaseGuard, PeerAnswer, PeerTarget, Peers};
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{Authentication, BootstrapSettings, Credentials, InCode, PostgresSettings, ServerAddress};
 use ha_engine::watchdog::MachineWatchdog;
@@ -114,7 +112,7 @@ impl Peers for InProcessPeers {
         responses
     }
 
-    async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+    async fn check_failsafe(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         let nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut positions = BTreeMap::new();
         for target in targets {

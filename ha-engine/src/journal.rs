@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::decide::journal::Record;
+#[doc(inline)]
+pub use crate::decide::journal::{Candidate, Fact, Outcome, Record, Rule};
 pub use crate::types::credentials::without_credentials;
 
 /// How many entries are kept.

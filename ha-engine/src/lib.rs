@@ -30,4 +30,6 @@ pub use crate::driver::handle::reload::{ReloadError, Supervisor, UnappliedConfig
 #[doc(hidden)]
 pub use crate::driver::handle::stop::StopError;
 pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, RestartAnswer, Snapshot};
-pub use crate::types::restart::RestartRequest;
+#[doc(inline)]
+pub use crate::routers::Drained;
+pub use crate::types::restart::{RestartRequest, ScheduledRestart};

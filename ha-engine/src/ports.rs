@@ -11,14 +11,18 @@ use dcs_core::{Deadline, Moment};
 use tokio::sync::{mpsc, watch};
 
 use crate::cancel::Cancel;
+#[doc(inline)]
 pub use crate::decide::state::standing::{PeerReport, Standing};
 pub use crate::decide::state::walsenders::SYNC_EXCLUDED;
 use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::backlog::{Backlog, ShutdownWork};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, PreparedTransaction, Space, TlsFiles};
-use crate::types::exclusion::FailsafeCall;
-use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
+pub use crate::types::exclusion::FailsafeCall;
+pub use crate::types::observation::{
+    DataDir, LeaderSlots, LogicalReport, Monitor, PeerAnswer, PeerStatus, PeerTarget, PendingRestarts, Postmaster, PrimaryMonitor,
+    ServerObservation, SlotObservation, StandbyMonitor, TransactionId, Upstream,
+};
 pub use crate::types::page_format::PageFormat;
 pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rebuild, RebuildKind, Rejection, Service};
 /// The former name of [`TimelineCollision`].
@@ -29,8 +33,9 @@ pub use crate::types::server::{
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ServerStatus, ShutdownPosition, SlotState, StartOutcome,
     StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, TimelineCollision, WalSender, WalToKeep,
 };
-use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
-use crate::types::sync_sample::SyncSample;
+pub use crate::types::severity::Severity;
+pub use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork, SlotDrop, SlotPlan};
+pub use crate::types::sync_sample::{CommitLevel, SyncSample, SyncWord, Walsender};
 pub use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork, MISSING_WAL, MissingSegment, SlotCondition, WalStatus};
 
 /// The local PostgreSQL: the sole owner of the data directory and the postmaster.
@@ -506,6 +511,14 @@ impl LeaseGuard for NoLeaseGuard {
     }
 }
 
+tokio::task_local! {
+    /// How many calls of the default [`Peers::ask_for_word`] enclose the running code.
+    static FORWARDING_DEPTH: u8;
+}
+
+/// Allows for wrappers, each of which can add one call.
+const MAX_FORWARDING_DEPTH: u8 = 8;
+
 /// Requests to other agents.
 #[async_trait]
 pub trait Peers: Send + Sync + fmt::Debug {
@@ -528,7 +541,23 @@ pub trait Peers: Send + Sync + fmt::Debug {
     /// Runs the failsafe check: sends `POST <api_url>/failsafe` to all targets concurrently. Succeeds only if all of them acknowledge, and
     /// returns the WAL positions that they reported. An unreachable target is retried once within the deadline. A rejection ends the call
     /// immediately.
-    async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>>;
+    ///
+    /// **Implement this method.** The default exists for implementations of its former name. Without either, every check fails.
+    async fn check_failsafe(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+        self.ask_for_word(targets, call, deadline).await
+    }
+
+    /// The former name of [`check_failsafe`](Self::check_failsafe).
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+    async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+        // If neither method is implemented, the defaults call each other.
+        let depth = FORWARDING_DEPTH.try_get().unwrap_or(0);
+        if depth >= MAX_FORWARDING_DEPTH {
+            tracing::error!("the failsafe check fails, because `Peers::check_failsafe` is not implemented");
+            return None;
+        }
+        FORWARDING_DEPTH.scope(depth + 1, self.check_failsafe(targets, call, deadline)).await
+    }
 
     /// Receives the members after each read of the store. An implementation can resolve their host names in the background, before a call
     /// needs them. It must not block.

@@ -90,7 +90,7 @@ impl Peers for HttpPeers {
         Some(levels.into_iter().flatten().collect())
     }
 
-    async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+    async fn check_failsafe(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         let client = self.client();
         let mut body = json!({"name": call.name, "conn_url": call.conn_url, "api_url": call.api_url});
         if let Some(slots) = &call.slots {
@@ -411,7 +411,7 @@ mod tests {
         let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
         let deadline = Deadline::after(timeout);
         // After a rejection the silent member must not be awaited.
-        tokio::time::timeout(Duration::from_secs(60), peers.ask_for_word(targets, &call(), deadline)).await.unwrap()
+        tokio::time::timeout(Duration::from_secs(60), peers.check_failsafe(targets, &call(), deadline)).await.unwrap()
     }
 
     /// Must hold: X7

@@ -120,7 +120,7 @@ impl Engine {
         };
         let deadline = Deadline::after(budget);
         let peers = Arc::clone(&self.peers);
-        let request = deadline.bound("the failsafe check", peers.ask_for_word(&appeal.targets, &call, deadline));
+        let request = deadline.bound("the failsafe check", peers.check_failsafe(&appeal.targets, &call, deadline));
         let mut request = pin!(maybe_done(request.map(|result| result.ok().flatten())));
         let _ = timeout(PROMPT_ACK_TIMEOUT, request.as_mut()).await;
 

@@ -47,6 +47,7 @@ pub struct Snapshot {
     /// The lease during which this node may act as the leader.
     pub lease: Option<LeaderLease>,
     /// The failsafe state: the last known member map, and whether this node leads without the store.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub failsafe: FailsafeMemory,
     /// The last known local WAL position.
     pub last_wal_lsn: Option<Lsn>,
@@ -72,6 +73,7 @@ pub struct Snapshot {
     /// The decision journal.
     pub journal: Journal,
     /// Durations of cycles, renewals and takeovers.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub timings: Timings,
 }
 

@@ -53,7 +53,9 @@ use self::client::connection::{SqlError, Target};
 #[doc(hidden)]
 pub use self::client::pipeline;
 use self::client::session::{Lent, Session, Work};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::client::user_query as inquiry;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::config::catalog;
 use self::config::files;
 use self::datadir::markers::operation::Programs;
@@ -61,17 +63,20 @@ use self::datadir::markers::operation::Programs;
 pub use self::datadir::markers::operation::bin_dir_in_use;
 use self::datadir::wal::Segments;
 use self::datadir::{control, data_dir, volumes};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::monitor::inspect as survey;
 use self::monitor::{own_timeline, probes, status};
 use self::process::callbacks::Callbacks;
 use self::process::postmaster::Process;
 #[doc(hidden)]
 pub use self::process::processes::reap_inherited_children;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::process::umask;
 use self::server::halt;
 use self::state::{Addresses, CachedState};
 use crate::ports::Postgres as _;
 use crate::settings::{Credentials, EffectiveSettings, PostgresSettings};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::settings::{cluster_wide, shell_words as words, value};
 use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 

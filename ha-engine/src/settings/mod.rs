@@ -7,6 +7,7 @@ mod authentication;
 mod backup;
 mod bootstrap;
 pub(crate) mod by_role;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod cluster_wide;
 mod command;
 mod drain;
@@ -17,8 +18,11 @@ mod in_code;
 pub(crate) mod operation;
 mod postgresql;
 pub(crate) mod repository;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod shell_words;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod value;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod values;
 mod wal;
 mod watchdog;
@@ -76,6 +80,7 @@ impl EffectiveSettings {
 }
 
 /// Whether PostgreSQL keeps the member name unchanged as an `application_name`. Otherwise the member cannot be a synchronous standby.
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub fn fits_application_name(name: &str) -> bool {
     name.len() <= 63 && name.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }

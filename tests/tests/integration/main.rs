@@ -3,5 +3,6 @@
 mod harness;
 mod programs;
 mod released_paths;
+mod released_peers;
 mod singleton;
 mod tls_mismatch;

@@ -158,7 +158,7 @@ impl Peers for FakePeers {
         responses
     }
 
-    async fn ask_for_word(&self, _: &[PeerTarget], _: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+    async fn check_failsafe(&self, _: &[PeerTarget], _: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         None
     }
 

@@ -38,7 +38,7 @@ impl Peers for FakePeers {
         targets.iter().map(|target| (target.name.clone(), response(&target.name))).collect()
     }
 
-    async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+    async fn check_failsafe(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         let mut positions = BTreeMap::new();
         for target in targets {
             tokio::time::sleep(self.0.server(target.name.as_str()).hesitates).await;

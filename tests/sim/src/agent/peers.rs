@@ -89,7 +89,7 @@ impl Peers for PeerClient {
         Some(verdicts)
     }
 
-    async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
+    async fn check_failsafe(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         let mut pending = JoinSet::new();
         for target in targets {
             let (name, node) = (target.name.clone(), node_in(&target.api_url)?);
