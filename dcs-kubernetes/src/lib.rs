@@ -51,4 +51,6 @@ pub use kube;
 
 pub use crate::config::Config;
 pub use crate::factory::KubernetesFactory;
+#[doc(hidden)]
+pub use crate::pods::lifecycle::PodState;
 pub use crate::store::{Kubernetes, Who};

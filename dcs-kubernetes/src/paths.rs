@@ -55,6 +55,10 @@ impl Paths {
         format!("{}/{}", self.collection("pods"), escaped(name))
     }
 
+    pub(crate) fn stateful_set(&self, name: &str) -> String {
+        format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", escaped(&self.namespace), escaped(name))
+    }
+
     /// Returns the path of the Services collection.
     pub(crate) fn services(&self) -> String {
         self.collection("services")

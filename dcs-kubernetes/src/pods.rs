@@ -1,5 +1,7 @@
 //! Publishes this member on its pod: labels for Service selectors, and an annotation for the other members.
 
+pub(crate) mod lifecycle;
+
 use std::collections::BTreeMap;
 
 use dcs_core::codec;

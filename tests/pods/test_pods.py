@@ -424,6 +424,7 @@ class Backups(unittest.TestCase):
             with demo.writing("upgrade from 92eb7f6d"):
                 notes = demo.helm(backup=backup)
                 demo.healthy()
+            self.assertIn("member-pre-stop.pl", demo.get("configmap", "demo-setup")["data"], "the released pods call this hook")
             self.assertIn("Set backup.retentionDays to 30", notes)
             self.assertNotIn("bootstrap", notes)
             self.assertEqual(await_policy(demo), {"schedule": "0 0 29 2 *", "retention_days": "30"})

@@ -8,6 +8,8 @@ mod demo;
 mod deploy;
 mod directory;
 mod init;
+#[cfg(feature = "kubernetes-unpinned")]
+mod pre_stop;
 mod programs;
 mod serve;
 
@@ -104,6 +106,10 @@ enum Command {
     /// Restart the lease guard of a primary whose agent and guard have both died. The systemd unit runs this when the agent exits.
     #[command(hide = true)]
     ResumeGuard,
+    /// Wait until another pod can succeed this one as the leader. The Helm chart runs this as the preStop hook.
+    #[cfg(feature = "kubernetes-unpinned")]
+    #[command(hide = true)]
+    PreStop(pre_stop::Options),
     /// Keep a PgBouncer pointed at the primary, and hold its clients during a switchover.
     Router {
         /// The configuration; `scope`, `namespace`, the store, `quorate.router`, `ctl` and `log` are read.
@@ -233,6 +239,8 @@ pub fn main(registry: Registry) -> ExitCode {
         Some(Command::Deploy(options)) => run_tool(deploy::run(&options, &registry)),
         Some(Command::Apply(options)) => run_tool(apply::run(&options)),
         Some(Command::DiscardWal(options)) => run_tool(archive::discard(&options, environment)),
+        #[cfg(feature = "kubernetes-unpinned")]
+        Some(Command::PreStop(options)) => run_tool(pre_stop::run(&options, environment)),
         Some(Command::Transfer(transfer)) => transfer.run(),
         Some(Command::Router { config }) => serve(Service::Router, Some(&config), environment, registry),
         Some(Command::DemoJanitor) => demo::janitor(),

@@ -49,6 +49,8 @@ pub(crate) mod role;
 pub mod slots;
 pub(crate) mod state;
 pub mod sync;
+#[doc(hidden)]
+pub mod takeover;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod upstream;

@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use axum::body::Body;
 use dcs_core::codec::{ScheduleError, parse_schedule};
-use dcs_core::model::{ClusterView, FailoverRequest, Member, MemberName, ScheduledTime, Tags, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Member, MemberName, ScheduledTime};
 use dcs_core::{Deadline, Write};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use ha_engine::decide::journal::{Candidate, Record, Rule};
-use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
+use ha_engine::decide::takeover;
 use ha_engine::journal::Entry;
+use ha_engine::ports::{PeerAnswer, PeerReport, PeerTarget};
 use ha_engine::settings::SyncMode;
 use ha_engine::settings::values::{is_set, text};
 use http::{HeaderMap, StatusCode};
@@ -313,21 +314,15 @@ async fn is_possible(
     request: &FailoverRequest,
     site: Option<&str>,
 ) -> Result<(), Obstacle> {
-    let newest = view.history.as_ref().and_then(|history| history.cluster_timeline());
     // As with a named candidate, a request for a site is not restricted to synchronous standbys.
     let modes = if site.is_some() { Modes { synchronous_mode: SyncMode::Off, ..modes } } else { modes };
     let targets = candidates(view, modes, kind, request)?
         .into_iter()
         .filter(|member| site.is_none() || member.record.site() == site)
-        .filter_map(|member| {
-            let target = PeerTarget { name: member.name.clone(), api_url: member.record.api_url.clone()? };
-            Some((target, &member.record.tags))
-        });
+        .filter_map(|member| Some(PeerTarget { name: member.name.clone(), api_url: member.record.api_url.clone()? }));
     let deadline = Deadline::after(POLL_TIMEOUT);
-    let peers = Arc::clone(&app.peers);
     // Stop at the first eligible member, so that a dead member does not delay the request.
-    let mut polls: FuturesUnordered<_> =
-        targets.map(|(target, published)| poll_candidate(peers.as_ref(), target, published, newest, deadline)).collect();
+    let mut polls: FuturesUnordered<_> = targets.map(|target| poll_candidate(app, view, target, deadline)).collect();
     let mut candidates = Vec::new();
     while let Some(rejected) = polls.next().await {
         let Some(candidate) = rejected else { return Ok(()) };
@@ -337,34 +332,12 @@ async fn is_possible(
 }
 
 /// Polls `target`. Returns it with the reason why it cannot take over, or `None` if it can.
-async fn poll_candidate(
-    peers: &dyn ha_engine::ports::Peers,
-    target: PeerTarget,
-    published: &Tags,
-    newest: Option<Timeline>,
-    deadline: Deadline,
-) -> Option<Candidate> {
-    let response =
-        peers.poll(std::slice::from_ref(&target), deadline).await.pop().map_or(PeerAnswer::Unreachable, |(_, response)| response);
-    let reason = ineligibility_reason(&response, published, newest)?.to_owned();
+async fn poll_candidate(app: &App, view: &ClusterView, target: PeerTarget, deadline: Deadline) -> Option<Candidate> {
+    let report = app.peers.reports(std::slice::from_ref(&target), deadline).await.pop();
+    let report = report.unwrap_or_else(|| PeerReport::new(target.name.clone(), PeerAnswer::Unreachable, None));
+    let settings = Arc::clone(&app.handle.snapshot().settings);
+    let reason = takeover::objection(view, &settings.global, &settings.scope, &report)?.to_owned();
     Some(Candidate { member: target.name, reason, position: None, timeline: None })
-}
-
-/// Returns why the member that sent `response` cannot take over, or `None` if it can.
-fn ineligibility_reason(response: &PeerAnswer, published: &Tags, newest: Option<Timeline>) -> Option<&'static str> {
-    let PeerAnswer::Status(status) = response else { return Some("is not reachable, or its server is not running") };
-    // A node on an old or stray timeline may report `nofailover` only to be skipped by agents that compare positions without timelines.
-    // For an explicit request, the tag in its member key is used instead.
-    let behind = status.timeline.zip(newest).is_some_and(|(theirs, newest)| theirs < newest);
-    let tags = if behind || status.tags.0.contains_key("stray_timeline") { published } else { &status.tags };
-    if tags.nofailover() {
-        return Some(if published.nofailover() {
-            "is tagged nofailover"
-        } else {
-            "has withdrawn from elections; `quoratectl check` shows why"
-        });
-    }
-    status.watchdog_failed.then_some("is not watchdog capable")
 }
 
 /// Returns the members that `request` allows to become leader.

@@ -87,6 +87,17 @@ quorate:
 {{- end }}
 {{- end }}
 
+{{/* The installed preStop script of chart 0.1.2, while a pod may still call it. */}}
+{{- define "quorate.formerPreStopHook" -}}
+{{- $name := include "quorate.name" . }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $isUpdating := ne (dig "status" "currentRevision" "" .) (dig "status" "updateRevision" "" .) }}
+{{- if or $isUpdating (toJson .spec.template | contains "member-pre-stop.pl") }}
+{{- lookup "v1" "ConfigMap" $.Release.Namespace (print $name "-setup") | dig "data" "member-pre-stop.pl" "" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* How a pod that is no member finds the cluster. */}}
 {{- define "quorate.storeConfig" -}}
 scope: {{ include "quorate.name" . | quote }}

@@ -36,7 +36,7 @@ rules:
     verbs: [create]
   {{- end }}
   {{- end }}
-  # The chart's scripts: which pods are updated, and which a scale-down removes.
+  # For the start script and the preStop hook: which pods are updated, and which a scale-down removes.
   - apiGroups: [apps]
     resources: [controllerrevisions]
     verbs: [get]

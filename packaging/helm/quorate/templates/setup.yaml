@@ -27,4 +27,7 @@ data:
   {{- /* Only the pods of chart 0.1.2 call these scripts, until an update has replaced them. A missing restore_command is fatal for a
   standby, so the scripts stay unchanged, also without backups. */}}
   {{- (.Files.Glob "files/pgbackrest-*").AsConfig | nindent 2 }}
+  {{- with include "quorate.formerPreStopHook" . }}
+  member-pre-stop.pl: {{ toJson . }}
+  {{- end }}
   {{- (.Files.Glob "files/member-*").AsConfig | nindent 2 }}

@@ -90,7 +90,7 @@ spec:
                 command:
                   - sh
                   - -c
-                  - timeout {{ $handoverSeconds }} perl /etc/quorate/chart/member-pre-stop.pl {{ include "quorate.name" . }} {{ .Values.store }} {{ $gracePeriod }} 2>/proc/1/fd/2
+                  - quorate pre-stop --stateful-set {{ include "quorate.name" . }} --grace-period {{ $gracePeriod }} --timeout {{ $handoverSeconds }} /etc/quorate/quorate.yml 2>/proc/1/fd/2
           volumeMounts:
             - {name: data, mountPath: /var/lib/postgresql/data}
             - {name: config, mountPath: /etc/quorate/quorate.yml, subPath: quorate.yml}
