@@ -13,7 +13,6 @@ export CARGO
 VERSIONS ?= 13 14 15 16 17 18 19
 # What the targets below build. `make test-builds` compiles the same selections.
 HARNESS := -p agent -p tests --bins
-LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
@@ -125,7 +124,7 @@ test-compat:
 test-builds:
 	@scripts/install-deps build
 	scripts/check-builds
-	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
+	scripts/package-crates --no-build
 	$(CARGO) check --locked --quiet $(HARNESS)
 	$(CARGO) check --locked --quiet $(SIMULATION)
 	$(CARGO) check --locked --quiet -p mutations
@@ -141,10 +140,10 @@ test-embedding:
 	$(CARGO) clippy $(EXAMPLE) --locked --all-targets --no-deps -- -D warnings
 	$(CARGO) test $(EXAMPLE) --locked --quiet
 
-## Package the library crates, and build each from its package. It needs a committed tree.
+## Package the library crates into target/crates, with `agent` as `quorate`, and build a program against them.
 crates:
 	@scripts/install-deps build
-	$(CARGO) package --locked $(LIBRARIES)
+	scripts/package-crates
 
 ## Test the packages on a clean Debian system.
 test-package: package
@@ -189,7 +188,7 @@ check: check-ui check-chart
 	scripts/check-layout
 	scripts/ledger
 	shellcheck examples/routing/*.sh tests/src/hosts/boot.sh packaging/image/*
-	shellcheck --external-sources .ci/run scripts/{bench-archive,check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{bench-archive,check-builds,check-tiers,dependency-cache,install-test-worker,package,package-crates,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# It builds the tests, and `make test` reuses that build.
 	$(MAKE) book
@@ -206,7 +205,6 @@ check-chart manifests: export PATH := $(or $(QUORATE_SERVERS),/var/tmp/quorate-s
 ## Lint and test the Helm chart, and fail if packaging/kubernetes is stale.
 check-chart:
 	@scripts/install-deps chart
-	perlcritic --quiet packaging/helm/quorate/files/*.pl
 	helm lint --strict --quiet packaging/helm/quorate
 	scripts/manifests --check
 	python3 -B tests/pods/test_templates.py

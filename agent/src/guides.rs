@@ -9,7 +9,7 @@
 
 /// [control]: crate::guides::control
 /// [stores]: crate::guides#the-manual
-/// [benchmarks]: crate::guides#the-manual
+/// [rollbacks]: crate::guides#the-manual
 /// [fencing]: crate::guides#the-manual
 /// [failsafe]: crate::guides#the-manual
 ///
