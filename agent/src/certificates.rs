@@ -161,13 +161,13 @@ pub(crate) struct Expiry {
 
 impl Certificate {
     /// Returns the validity period that ends first: that of the certificate in use, or that of the file.
-    pub(crate) fn first_to_end(&self) -> Option<&Range<i64>> {
+    pub(crate) fn earliest_validity(&self) -> Option<&Range<i64>> {
         self.validity.iter().chain(&self.in_use).min_by_key(|validity| validity.end)
     }
 
     /// Returns the expiry to report if the certificate has expired at `now`, or will soon.
     pub(crate) fn expiry(&self, now: i64) -> Option<Expiry> {
-        let validity = self.first_to_end()?;
+        let validity = self.earliest_validity()?;
         let left = validity.end.saturating_sub(now);
         // A short-lived certificate is normally renewed after two thirds of its life.
         let warning_period = (validity.end.saturating_sub(validity.start) / 4).min(30 * DAY);
@@ -183,7 +183,7 @@ impl Certificate {
 }
 
 /// Returns instructions for renewing the certificates of cluster `scope`. `quoratectl reload` cannot connect once they have expired.
-pub(crate) fn renewal(scope: Option<&str>) -> String {
+pub(crate) fn renewal_instructions(scope: Option<&str>) -> String {
     format!(
         "run `quorate init {} --renew` and `quorate deploy`, or else replace the certificates on each host \
          and run `systemctl reload quorate` or send SIGHUP",
@@ -192,7 +192,7 @@ pub(crate) fn renewal(scope: Option<&str>) -> String {
 }
 
 /// Whether `error` reports an expired certificate, local or the peer's. Errors from other agents are available only as text.
-pub(crate) fn is_about_expiry(error: &str) -> bool {
+pub(crate) fn is_expiry_error(error: &str) -> bool {
     ["certificate expired", "CertificateExpired", "certificate has expired", "certificate: Expired"]
         .iter()
         .any(|words| error.contains(words))
@@ -200,7 +200,7 @@ pub(crate) fn is_about_expiry(error: &str) -> bool {
 
 /// Logs the certificates that need to be renewed, until the sender of `reloads` is dropped.
 pub(crate) async fn log_expiry<T>(scope: Option<String>, mut reloads: watch::Receiver<T>, files: impl Fn(&T) -> Files) {
-    let remedy = renewal(scope.as_deref());
+    let remedy = renewal_instructions(scope.as_deref());
     let mut reminders = Reminders::default();
     loop {
         let current = files(&reloads.borrow_and_update());

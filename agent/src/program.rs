@@ -12,7 +12,7 @@ pub(crate) fn note_subcommands() {
 }
 
 /// Returns the path of this program, if it has the subcommands of `quorate`.
-pub(crate) fn with_subcommands() -> Option<&'static Path> {
+pub(crate) fn path_if_has_subcommands() -> Option<&'static Path> {
     WITH_SUBCOMMANDS.get()?.as_deref()
 }
 

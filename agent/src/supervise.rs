@@ -108,7 +108,7 @@ impl Agent {
         AgentBuilder { local, store: None, lease_guard: false, keep_umask: false, process: Process { on_waiting: || (), upgrader: None } }
     }
 
-    pub(crate) async fn bring_up(
+    pub(crate) async fn start_with_options(
         local: LocalConfig,
         guarded: bool,
         keep_umask: bool,
@@ -191,14 +191,14 @@ impl Agent {
             postgres.set_bootstrap_superuser(superuser);
         }
         let reloads = certificates.reloads.subscribe();
-        let followed = watch::Sender::default();
+        let applied_reload = watch::Sender::default();
         let unrecorded = Arc::default();
         let source = Arc::new(ReloadingSource {
             settings: Arc::clone(&settings),
             reloads: certificates.reloads.clone(),
             unrecorded: Arc::clone(&unrecorded),
         });
-        let link = Link { reloads: reloads.clone(), followed: followed.subscribe(), _owner: None };
+        let link = Link { reloads: reloads.clone(), applied_reload: applied_reload.subscribe(), _owner: None };
         let watchdog = Arc::new(MachineWatchdog::new(Arc::clone(&clock)));
         let guard = if guarded { guard::start(&effective, &*clock).await } else { None };
         if !guarded {
@@ -207,7 +207,7 @@ impl Agent {
                  see `AgentBuilder::lease_guard`"
             );
         }
-        let lease_guard = guard.clone().map_or_else(|| guard::relief(&effective, &*clock), |guard| Arc::new(guard) as _);
+        let lease_guard = guard.clone().map_or_else(|| guard::guard_cleanup(&effective, &*clock), |guard| Arc::new(guard) as _);
         let peers_of_engine = Arc::clone(&peers) as _;
         let parts = Parts {
             dcs,
@@ -257,7 +257,7 @@ impl Agent {
                 guard,
                 upgrader,
                 reloads,
-                followed,
+                applied_reload,
                 certificates,
                 _background: background,
             },

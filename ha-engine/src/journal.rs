@@ -55,7 +55,7 @@ impl Journal {
     }
 
     /// Adds the records of one cycle, or of one event between cycles.
-    pub(crate) fn take(&mut self, records: Vec<Record>, at: Timestamp) {
+    pub(crate) fn append(&mut self, records: Vec<Record>, at: Timestamp) {
         if records.is_empty() {
             return;
         }
@@ -124,7 +124,7 @@ mod tests {
         let mut journal = Journal::default();
         for cycle in 0..1000 {
             // The interval exceeds `REPEATED_WITHIN`: consecutive cycles are merged even if they are far apart.
-            journal.take(vec![Record::new(Rule::LockFree, "free"), behind(cycle)], at(i64::try_from(cycle).expect("fits in i64") * 600));
+            journal.append(vec![Record::new(Rule::LockFree, "free"), behind(cycle)], at(i64::try_from(cycle).expect("fits in i64") * 600));
         }
         assert_eq!(counts(&journal), [("lock.free", 1000), ("race.behind", 1000)]);
         let entry = journal.entries().last().expect("an entry");
@@ -135,9 +135,9 @@ mod tests {
     #[test]
     fn late_repeat_after_other_record_adds_new_entry() {
         let mut journal = Journal::default();
-        journal.take(vec![behind(1)], at(0));
-        journal.take(vec![Record::new(Rule::RaceWon, "won")], at(10));
-        journal.take(vec![behind(1)], at(100));
+        journal.append(vec![behind(1)], at(0));
+        journal.append(vec![Record::new(Rule::RaceWon, "won")], at(10));
+        journal.append(vec![behind(1)], at(100));
         assert_eq!(counts(&journal), [("race.behind", 1), ("race.won", 1), ("race.behind", 1)]);
     }
 
@@ -145,8 +145,8 @@ mod tests {
     fn repeated_retries_are_merged_into_existing_entries() {
         let mut journal = Journal::default();
         for attempt in 0..100 {
-            journal.take(vec![Record::new(Rule::Clone, "copying")], at(attempt * 10));
-            journal.take(vec![Record::new(Rule::TaskEnded, "the copy failed")], at(attempt * 10 + 3));
+            journal.append(vec![Record::new(Rule::Clone, "copying")], at(attempt * 10));
+            journal.append(vec![Record::new(Rule::TaskEnded, "the copy failed")], at(attempt * 10 + 3));
         }
         assert_eq!(counts(&journal), [("clone", 100), ("task.ended", 100)]);
     }
@@ -155,7 +155,7 @@ mod tests {
     fn journal_is_bounded_and_counts_dropped_entries() {
         let mut journal = Journal::default();
         for number in 0..CAPACITY + 10 {
-            journal.take(vec![Record::new(Rule::RaceBehind, format!("b{number} is ahead"))], at(0));
+            journal.append(vec![Record::new(Rule::RaceBehind, format!("b{number} is ahead"))], at(0));
         }
         assert_eq!(journal.entries().count(), CAPACITY);
         assert_eq!(journal.forgotten(), 10);
@@ -165,9 +165,9 @@ mod tests {
     #[test]
     fn cloned_journal_is_unaffected_by_later_records() {
         let mut journal = Journal::default();
-        journal.take(vec![behind(1)], at(0));
+        journal.append(vec![behind(1)], at(0));
         let snapshot = journal.clone();
-        journal.take(vec![behind(2)], at(1));
+        journal.append(vec![behind(2)], at(1));
         assert_eq!(counts(&snapshot), [("race.behind", 1)]);
         assert_eq!(counts(&journal), [("race.behind", 2)]);
     }

@@ -90,7 +90,7 @@ impl Timings {
     }
 
     /// Updates the takeover phase from the state of the lock and this node's role at `now`.
-    pub(crate) fn see(&mut self, now: Moment, unlocked: bool, leads: bool, role: Role) {
+    pub(crate) fn observe(&mut self, now: Moment, unlocked: bool, leads: bool, role: Role) {
         let is_promoted = matches!(role, Role::Primary | Role::StandbyLeader);
         self.takeover = match self.takeover {
             Takeover::LockFree(since) if leads => {
@@ -133,14 +133,14 @@ mod tests {
     #[test]
     fn takeover_is_measured_in_two_phases() {
         let mut timings = Timings::default();
-        timings.see(at(0), false, false, Role::Replica);
-        timings.see(at(10), true, false, Role::Replica);
-        timings.see(at(11), true, false, Role::Replica);
+        timings.observe(at(0), false, false, Role::Replica);
+        timings.observe(at(10), true, false, Role::Replica);
+        timings.observe(at(11), true, false, Role::Replica);
         // In the cycle that acquires the lock, the last cluster view still shows it as free.
-        timings.see(at(13), true, true, Role::Replica);
-        timings.see(at(14), false, true, Role::Promoted);
-        timings.see(at(18), false, true, Role::Primary);
-        timings.see(at(28), false, true, Role::Primary);
+        timings.observe(at(13), true, true, Role::Replica);
+        timings.observe(at(14), false, true, Role::Promoted);
+        timings.observe(at(18), false, true, Role::Primary);
+        timings.observe(at(28), false, true, Role::Primary);
         assert_eq!((timings.locks_taken.count(), timings.locks_taken.sum()), (1, Duration::from_secs(3)));
         assert_eq!((timings.promotions.count(), timings.promotions.sum()), (1, Duration::from_secs(5)));
     }
@@ -148,22 +148,22 @@ mod tests {
     #[test]
     fn lost_election_and_failed_promotion_are_not_counted() {
         let mut timings = Timings::default();
-        timings.see(at(10), true, false, Role::Replica);
-        timings.see(at(12), false, false, Role::Replica);
-        timings.see(at(20), true, false, Role::Replica);
-        timings.see(at(21), true, true, Role::Replica);
+        timings.observe(at(10), true, false, Role::Replica);
+        timings.observe(at(12), false, false, Role::Replica);
+        timings.observe(at(20), true, false, Role::Replica);
+        timings.observe(at(21), true, true, Role::Replica);
         // The promotion fails, and the lock is released.
-        timings.see(at(22), true, false, Role::Replica);
-        timings.see(at(25), false, false, Role::Replica);
+        timings.observe(at(22), true, false, Role::Replica);
+        timings.observe(at(25), false, false, Role::Replica);
         assert_eq!((timings.locks_taken.count(), timings.promotions.count()), (1, 0));
     }
 
     #[test]
     fn primary_reacquiring_lock_records_no_promotion() {
         let mut timings = Timings::default();
-        timings.see(at(10), true, false, Role::Primary);
-        timings.see(at(11), true, true, Role::Primary);
-        timings.see(at(20), false, true, Role::Primary);
+        timings.observe(at(10), true, false, Role::Primary);
+        timings.observe(at(11), true, true, Role::Primary);
+        timings.observe(at(20), false, true, Role::Primary);
         assert_eq!((timings.locks_taken.count(), timings.promotions.count()), (1, 0));
     }
 }

@@ -75,7 +75,7 @@ pub(super) fn overdue_on_standby(status: &BackupStatus) -> Option<Finding> {
 }
 
 /// Removes the standbys' findings about overdue backups if the primary reports on the backups itself.
-pub(super) fn prefer_the_primary(findings: &mut Vec<Finding>, members: &[Diagnostics]) {
+pub(super) fn drop_overdue_of_standbys(findings: &mut Vec<Finding>, members: &[Diagnostics]) {
     if members.iter().any(|member| member.leads && member.last_backup.is_some()) {
         findings.retain(|finding| finding.code != OVERDUE || finding.member.is_none());
     }
@@ -145,7 +145,7 @@ mod tests {
             serde_json::from_value(json!({"has_schedule": true, "last_success": backup, "overdue": ["schedule", 0]})).unwrap();
         for (last_backup, count) in [(None, 1), (status.backups.last_success.clone(), 0)] {
             let mut findings = vec![overdue_on_standby(&status).unwrap().on("b")];
-            prefer_the_primary(&mut findings, &[Diagnostics { leads: true, last_backup, ..Diagnostics::default() }]);
+            drop_overdue_of_standbys(&mut findings, &[Diagnostics { leads: true, last_backup, ..Diagnostics::default() }]);
             assert_eq!(findings.len(), count);
         }
     }

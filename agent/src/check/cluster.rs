@@ -178,7 +178,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     if backups::awaits_recovery(&findings) {
         findings.retain(|finding| ![EMPTY, "member.down", "leader.none", "rewind.unavailable"].contains(&finding.code.as_str()));
     }
-    backups::prefer_the_primary(&mut findings, &survey.diagnostics);
+    backups::drop_overdue_of_standbys(&mut findings, &survey.diagnostics);
     advise_renewal(&mut findings, &survey.scope);
     advise_freeing_space(&mut findings);
     merge_skipped(&mut findings, survey.diagnostics.len());
@@ -204,14 +204,14 @@ fn drop_symptoms(findings: &mut Vec<Finding>, cause: &str, symptoms: &[&str]) {
 /// Replaces the usual fix with the advice to renew, if a certificate has expired. An expired certificate makes a healthy store or agent
 /// appear unreachable.
 fn advise_renewal(findings: &mut [Finding], scope: &str) {
-    let is_refusal = |finding: &Finding| certificates::is_about_expiry(&finding.cause);
+    let is_refusal = |finding: &Finding| certificates::is_expiry_error(&finding.cause);
     let is_expired_file = |finding: &Finding| finding.code == EXPIRY && finding.severity == Critical;
     if !findings.iter().any(|finding| is_refusal(finding) || is_expired_file(finding)) {
         return;
     }
     // A store that has lost its majority to expired certificates does not report the cause.
     for finding in findings.iter_mut().filter(|finding| finding.code == NO_STORE || is_refusal(finding)) {
-        finding.fix = format!("a certificate has expired, so first {}", certificates::renewal(Some(scope)));
+        finding.fix = format!("a certificate has expired, so first {}", certificates::renewal_instructions(Some(scope)));
     }
 }
 
@@ -266,7 +266,7 @@ fn member_findings(survey: &Survey, name: &MemberName, status: &Result<Value, St
         found.push(Warning.finding("member.down", "it stays stopped, with data from before the last upgrade or restore", remedy));
     } else if !status.is_running() {
         found.push(outage.finding("member.down", format!("its PostgreSQL is in the state `{}`", status.state()), why));
-    } else if let Some((level, evidence)) = status.illness() {
+    } else if let Some((level, evidence)) = status.health_problem() {
         let severity = if level == "failed" { outage } else { Warning };
         found.push(severity.finding("member.unhealthy", format!("its PostgreSQL is {level}: {evidence}"), why));
     }
@@ -414,7 +414,7 @@ impl Cluster<'_> {
             Warning.finding("store.damaged", cause, "while a leader runs, delete the key from the store; the leader writes it again")
         });
         let accepted: Vec<_> = self.survey.diagnostics.iter().filter_map(|node| node.uncatalogued.as_ref()).collect();
-        review::mistakes_given(document, &accepted).into_iter().map(mistake).chain(damages).collect()
+        review::mistakes_with_accepted_parameters(document, &accepted).into_iter().map(mistake).chain(damages).collect()
     }
 
     /// Returns a finding for each dead member. Such a member has no key, but `/status` lists it for `member_slots_ttl`.
@@ -521,7 +521,7 @@ impl Cluster<'_> {
     fn quorum(&self, leader: &MemberName) -> Option<Finding> {
         let voters = self.survey.voters()?;
         let leader_votes = self.survey.diagnostics_of(leader).and_then(|node| node.raft.as_ref()).is_some_and(|own| own.votes);
-        let severity = if voters.survive(leader_votes) { Warning } else { Critical };
+        let severity = if voters.have_majority(leader_votes) { Warning } else { Critical };
         let (total, unreachable) = (voters.total, voters.unreachable.join(", "));
         let (cause, fix) = match severity {
             _ if !unreachable.is_empty() => (format!("of {total} Raft voters, these do not respond: {unreachable}"), "start them"),

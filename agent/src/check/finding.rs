@@ -74,7 +74,7 @@ impl Finding {
         Self { member: Some(member.to_owned()), ..self }
     }
 
-    pub(super) fn towards(self, peer: &str) -> Self {
+    pub(super) fn with_peer(self, peer: &str) -> Self {
         Self { peer: Some(peer.to_owned()), ..self }
     }
 }
@@ -93,8 +93,8 @@ pub(crate) struct Diagnostics {
     #[serde(default)]
     pub(super) leads: bool,
     #[serde(default)]
-    pub(super) routers: Vec<HeardRouter>,
-    pub(super) offer: Option<Offer>,
+    pub(super) routers: Vec<RouterReport>,
+    pub(super) offer: Option<ServiceProfile>,
     /// The configured parameters that the member's PostgreSQL accepts although the catalog lacks them. `None` if the agent is too old to
     /// run a preflight.
     pub(super) uncatalogued: Option<Vec<String>>,
@@ -111,7 +111,7 @@ pub(crate) struct Diagnostics {
 
 /// The properties of a server that affect its clients. The check compares them between the leader and each standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Offer {
+pub(super) struct ServiceProfile {
     pub(super) hba: Option<Vec<RuleDigest>>,
     /// The checksum of all rules as they are written. Members that resolve each other's names differently compute different digests of the
     /// same rules.
@@ -137,7 +137,7 @@ pub(super) struct RuleDigest {
 
 /// The last report that one agent has received from a router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HeardRouter {
+pub(super) struct RouterReport {
     pub(super) name: String,
     /// Whether the router still sends requests to the agent.
     pub(super) is_live: bool,
@@ -165,14 +165,14 @@ pub(super) struct Voters {
 
 impl Voters {
     /// Whether the responding voters form a majority. With `one_lost`, they must do so after losing one more voter.
-    pub(super) fn survive(&self, one_lost: bool) -> bool {
+    pub(super) fn have_majority(&self, one_lost: bool) -> bool {
         self.total.saturating_sub(self.unreachable.len() + usize::from(one_lost)) > self.total / 2
     }
 }
 
 /// Truncates a long list of `findings` with the same code, because a response has a limited size. The last finding then states how many
 /// were omitted.
-pub(super) fn abridged(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
+pub(super) fn truncated(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
     const MAX_FINDINGS: usize = 500;
     let mut all = Vec::from_iter(findings);
     let omitted = all.len().saturating_sub(MAX_FINDINGS);
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn truncated_findings_end_with_omitted_count() {
         for (count, shown, last) in [(500, 500, "499"), (520, 501, "this list omits 20 more with the same code")] {
-            let found = abridged((0..count).map(|number| Severity::Warning.finding("code", number.to_string(), "")));
+            let found = truncated((0..count).map(|number| Severity::Warning.finding("code", number.to_string(), "")));
             assert_eq!((found.len(), found[shown - 1].cause.as_str()), (shown, last));
         }
     }

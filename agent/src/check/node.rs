@@ -8,7 +8,7 @@ use ha_engine::settings::{Membership, SyncMode};
 use nix::errno::Errno;
 
 use super::finding::Severity::{Critical, Info, Warning};
-use super::finding::{Finding, abridged, size};
+use super::finding::{Finding, size, truncated};
 use crate::certificates::{self, Certificate};
 use crate::config::Override;
 
@@ -58,7 +58,7 @@ pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
     found.extend(prepared_transactions(node));
     found.extend(node.diagnosis.volumes.iter().filter_map(|volume| disk(&volume.path, volume.used, volume.available)));
     found.extend(node.certificates.iter().filter_map(|file| certificate(file, &node.snapshot.settings.scope, node.now)));
-    found.extend(node.overrides.iter().map(|found| Warning.finding("config.overridden", found.to_string(), Override::REMEDY)));
+    found.extend(node.overrides.iter().map(|found| Warning.finding("config.overridden", found.to_string(), Override::HINT)));
     found.extend(empty(node.snapshot, &node.membership));
     found
 }
@@ -74,24 +74,26 @@ fn connections(node: &Node<'_>) -> Vec<Finding> {
         let fix = format!("check `pg_hba` and `max_wal_senders` on {peer}, and `postgresql.authentication.replication` here");
         // If the peer is out of WAL senders, the login itself may be configured correctly.
         let severity = if error.contains("max_wal_senders") { Warning } else { Critical };
-        severity.finding("login.replication", format!("it could not stream from {peer} after a failover: {error}"), fix).towards(peer)
+        severity.finding("login.replication", format!("it could not stream from {peer} after a failover: {error}"), fix).with_peer(peer)
     });
     let rewind = node.diagnosis.rewind_logins.iter().map(|(peer, error)| {
         let fix = format!("check `pg_hba` and the rewind user's grants on {peer}, and `postgresql.authentication.rewind` here");
-        Warning.finding("login.rewind", format!("it could not rewind from {peer} after a failover: {error}"), fix).towards(peer)
+        Warning.finding("login.rewind", format!("it could not rewind from {peer} after a failover: {error}"), fix).with_peer(peer)
     });
     let limits = node.diagnosis.connection_limits.iter().map(|(peer, error)| {
         let fix = format!("close sessions on {peer} or raise `max_connections`, and keep applications off superuser roles");
-        Warning.finding("login.rewind", format!("it could not rewind from {peer}, which is out of connections: {error}"), fix).towards(peer)
+        Warning
+            .finding("login.rewind", format!("it could not rewind from {peer}, which is out of connections: {error}"), fix)
+            .with_peer(peer)
     });
     let rest = node.peer_faults.iter().map(|(peer, fault)| match fault {
         PeerFault::Unreachable(error) => {
             let fix = format!("check the firewall, `restapi.connect_address` on {peer}, and the certificates in `ctl` here");
-            Critical.finding("peer.unreachable", format!("it could not poll {peer} in an election: {error}"), fix).towards(peer)
+            Critical.finding("peer.unreachable", format!("it could not poll {peer} in an election: {error}"), fix).with_peer(peer)
         }
         PeerFault::Denied(response) => {
             let fix = format!("add this node to `restapi.allowlist` on {peer}, and give `ctl` here its credentials");
-            Warning.finding("peer.denied", format!("{peer} would reject its failsafe requests: {response}"), fix).towards(peer)
+            Warning.finding("peer.denied", format!("{peer} would reject its failsafe requests: {response}"), fix).with_peer(peer)
         }
     });
     replication.chain(rewind).chain(limits).chain(rest).collect()
@@ -187,7 +189,7 @@ fn prepared_transactions(node: &Node<'_>) -> Vec<Finding> {
         );
         Warning.finding("transaction.prepared", cause, fix)
     };
-    abridged(node.diagnosis.prepared_transactions.iter().map(finding))
+    truncated(node.diagnosis.prepared_transactions.iter().map(finding))
 }
 
 /// Returns the findings about the archive, the WAL that this standby is missing, and the permanent logical slots.
@@ -249,6 +251,6 @@ pub(crate) fn expiry(certificate: &Certificate, scope: &str, now: i64) -> Option
     let expiry = certificate.expiry(now)?;
     let severity = if expiry.has_expired { Critical } else { Warning };
     let is_renewed = Certificate { in_use: None, ..certificate.clone() }.expiry(now).is_none();
-    let fix = if is_renewed { UNLOADED_FIX.to_owned() } else { certificates::renewal(Some(scope)) };
+    let fix = if is_renewed { UNLOADED_FIX.to_owned() } else { certificates::renewal_instructions(Some(scope)) };
     Some(severity.finding(EXPIRY, expiry.text, fix))
 }

@@ -4,7 +4,7 @@ use ha_engine::ports::{Fault, Preflight, Rebuild, RebuildKind, Rejection};
 use ha_engine::settings::{GlobalConfig, SyncMode};
 
 use super::finding::Severity::{Critical, Info, Warning};
-use super::finding::{Diagnostics, Finding, abridged};
+use super::finding::{Diagnostics, Finding, truncated};
 
 pub(super) const SKIPPED: &str = "check.skipped";
 pub(super) const RECOVERY: &str = "recovery.failing";
@@ -42,7 +42,7 @@ pub(super) fn findings(preflight: &Preflight, is_leader: bool) -> Vec<Finding> {
 
 fn rebuilds(all: &[Rebuild]) -> Vec<Finding> {
     let of_kind = |kind: RebuildKind, code: &str| {
-        abridged(all.iter().filter(|rebuild| rebuild.kind == kind).map(|rebuild| Warning.finding(code, &rebuild.cause, &rebuild.remedy)))
+        truncated(all.iter().filter(|rebuild| rebuild.kind == kind).map(|rebuild| Warning.finding(code, &rebuild.cause, &rebuild.remedy)))
     };
     let outdated = of_kind(RebuildKind::Upgrade, "index.outdated");
     let mut mismatches = of_kind(RebuildKind::Collation, "collation.mismatch");
@@ -78,7 +78,7 @@ impl Diagnostics {
     }
 
     /// Returns the reason why the preflight did not test whether PostgreSQL would start.
-    pub(crate) fn untried_start(&self) -> Option<&str> {
+    pub(crate) fn start_check_skip_reason(&self) -> Option<&str> {
         let skipped = self.findings.iter().find(|finding| finding.code == SKIPPED && finding.cause.contains("would start"));
         skipped.map(|finding| finding.cause.as_str()).or(self.uncatalogued.is_none().then_some("its agent is too old for a preflight"))
     }

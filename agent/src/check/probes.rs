@@ -149,8 +149,8 @@ pub(crate) async fn diagnose(
         fenced: is_fenced(handle.fencing()),
         raft: voters,
         leads,
-        routers: routers.heard(),
-        offer: preflight_result.service.map(|service| service::offer(&service, &hosts, &wal)),
+        routers: routers.reports(),
+        offer: preflight_result.service.map(|service| service::profile(&service, &hosts, &wal)),
         uncatalogued: Some(preflight_result.uncatalogued),
         last_backup: None,
         is_delaying_replay: node.diagnosis.is_delaying_replay,
@@ -206,9 +206,11 @@ async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView
             Some(free) if logins::may_try(index, free) => chosen.push(name.clone()),
             Some(0) if index == 0 => {
                 let cause = format!("{name} has no free WAL sender for a standby that reconnects or is reinitialized");
-                findings.push(Warning.finding("login.replication", cause, "raise `max_wal_senders`").towards(name.as_str()));
+                findings.push(Warning.finding("login.replication", cause, "raise `max_wal_senders`").with_peer(name.as_str()));
             }
-            _ => findings.push(preflight::skipped(&format!("its logins to {name}, which may need its WAL senders")).towards(name.as_str())),
+            _ => {
+                findings.push(preflight::skipped(&format!("its logins to {name}, which may need its WAL senders")).with_peer(name.as_str()))
+            }
         }
     }
     if neighbours.len() + 1 < view.members.len() {
@@ -229,7 +231,7 @@ async fn hosts_of(view: &ClusterView, deadline: Deadline) -> BTreeSet<String> {
 /// were just upgraded may still be in their reconnect backoff, so a voter counts as down only after 5 seconds.
 pub(crate) async fn is_needed_for_majority(raft: Option<&RaftNode>) -> bool {
     let reconnected_by = Deadline::after(Duration::from_secs(5));
-    while voters(raft, Deadline::after(PROBE_TIMEOUT)).await.0.is_some_and(|it| !it.unreachable.is_empty() && !it.survive(it.votes)) {
+    while voters(raft, Deadline::after(PROBE_TIMEOUT)).await.0.is_some_and(|it| !it.unreachable.is_empty() && !it.have_majority(it.votes)) {
         if reconnected_by.has_passed() {
             return true;
         }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::finding::Severity::{Critical, Info, Warning};
-use super::finding::{Diagnostics, Finding, HeardRouter};
-use crate::format::router_json::{Call, server_name};
+use super::finding::{Diagnostics, Finding, RouterReport};
+use crate::format::router_json::{RouterRequest, server_name};
 
 /// How long the agent reports a router that has disappeared without unregistering.
 const RETENTION: Duration = Duration::from_secs(30 * 60);
@@ -36,24 +36,24 @@ pub struct Route {
 
 /// The last request from each router.
 #[derive(Debug, Default)]
-pub(crate) struct RouterLog(Mutex<BTreeMap<String, (Instant, HeardRouter)>>);
+pub(crate) struct RouterLog(Mutex<BTreeMap<String, (Instant, RouterReport)>>);
 
 impl RouterLog {
-    pub(crate) fn record(&self, call: &Call) {
+    pub(crate) fn record(&self, call: &RouterRequest) {
         let state = call.state.clone().filter(|state| serde_json::to_vec(state).is_ok_and(|text| text.len() <= MAX_STATE_BYTES));
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // A reboot changes the ID in a router's name, so also remove a dead entry with the same host and file.
         let host_and_file = without_id(&call.name);
         calls.retain(|name, (at, _)| *name != call.name && at.elapsed() < RETENTION && (is_live(*at) || without_id(name) != host_and_file));
         if !call.leaving && calls.len() < MAX_ROUTERS {
-            calls.insert(call.name.clone(), (Instant::now(), HeardRouter { name: call.name.clone(), is_live: true, state }));
+            calls.insert(call.name.clone(), (Instant::now(), RouterReport { name: call.name.clone(), is_live: true, state }));
         }
     }
 
-    pub(super) fn heard(&self) -> Vec<HeardRouter> {
+    pub(super) fn reports(&self) -> Vec<RouterReport> {
         let calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = calls.values().filter(|(at, _)| at.elapsed() < RETENTION);
-        recent.map(|(at, router)| HeardRouter { is_live: is_live(*at), ..router.clone() }).collect()
+        recent.map(|(at, router)| RouterReport { is_live: is_live(*at), ..router.clone() }).collect()
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn assess(view: &ClusterView, nodes: &[Diagnostics], findings: &mut V
     reports.sort_by_key(|(node, router)| (&router.name, !router.is_live, !node.leads));
     reports.dedup_by_key(|(_, router)| &router.name);
     let mut routes = Vec::new();
-    for (node, HeardRouter { name, is_live, state }) in reports {
+    for (node, RouterReport { name, is_live, state }) in reports {
         let about = |text: &str| format!("the router {name} {text}");
         if !is_live {
             let fix = "start it; if you removed it, this finding ends after 30 minutes";

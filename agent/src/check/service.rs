@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use ha_engine::ports::{HbaRule, Service, WalStatus};
 
 use super::finding::Severity::{Info, Warning};
-use super::finding::{Finding, Offer, RuleDigest};
+use super::finding::{Finding, RuleDigest, ServiceProfile};
 
 /// Returns the part of `service` that a node publishes. The members' rules may list each other, so the digests omit the members' `hosts`.
 /// Permanent slots are left out, because they have their own findings.
-pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus) -> Offer {
+pub(super) fn profile(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus) -> ServiceProfile {
     let text =
         |rule: &HbaRule| rule.host.iter().filter(|host| hosts.contains(*host)).fold(rule.text.clone(), |text, host| text.replace(host, ""));
     let digest = |rule: &HbaRule| RuleDigest {
@@ -27,7 +27,7 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
     ];
     let modes = modes.into_iter().filter(|(_, is_on)| *is_on);
     let libraries = service.preloaded.iter().map(|name| format!("the preloaded library {name}"));
-    Offer {
+    ServiceProfile {
         hba: service.hba.as_ref().map(|rules| rules.iter().map(digest).filter(|rule| seen.insert(rule.checksum)).collect()),
         hba_checksum: service
             .hba
@@ -40,7 +40,7 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
     }
 }
 
-pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
+pub(super) fn differences(leader: &ServiceProfile, standby: &ServiceProfile) -> Vec<Finding> {
     let rules = leader.hba.as_ref().zip(standby.hba.as_ref()).filter(|_| leader.hba_checksum != standby.hba_checksum);
     let access = rules.and_then(|(leader, standby)| hba(leader, standby));
     let features = leader.features.difference(&standby.features).map(|feature| {
@@ -59,7 +59,7 @@ pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
 }
 
 /// Returns a finding if a collation's version differs. That also affects a standby that never leads, because it uses the leader's indexes.
-pub(super) fn collation(leader: &Offer, standby: &Offer) -> Option<Finding> {
+pub(super) fn collation(leader: &ServiceProfile, standby: &ServiceProfile) -> Option<Finding> {
     leader.collations.iter().find_map(|(name, leader_version)| {
         let own = standby.collations.get(name).filter(|own| *own != leader_version)?;
         let cause =
@@ -106,15 +106,16 @@ mod tests {
     fn identical_hba_files_match_despite_different_digests() {
         let with = |checksum, file| {
             let rule = RuleDigest { line: 1, checksum, is_for_replication: false, rejects: false };
-            Offer { hba: Some(vec![rule]), hba_checksum: Some(file), ..Offer::default() }
+            ServiceProfile { hba: Some(vec![rule]), hba_checksum: Some(file), ..ServiceProfile::default() }
         };
         assert_eq!([7, 8].map(|file| differences(&with(1, 7), &with(2, file)).len()), [0, 1]);
     }
 
     #[test]
     fn collation_differs_only_if_both_members_report_it() {
-        let with = |version: &str| Offer { collations: [("en_US".to_owned(), version.to_owned())].into(), ..Offer::default() };
-        for (standby, count) in [(with("2.28"), 0), (Offer::default(), 0), (with("2.17"), 1)] {
+        let with =
+            |version: &str| ServiceProfile { collations: [("en_US".to_owned(), version.to_owned())].into(), ..ServiceProfile::default() };
+        for (standby, count) in [(with("2.28"), 0), (ServiceProfile::default(), 0), (with("2.17"), 1)] {
             assert_eq!(differences(&with("2.28"), &standby).len(), count, "{standby:?}");
         }
     }

@@ -115,7 +115,7 @@ impl Directory {
     /// Renames `name` to an unused name before any file is written.
     pub(in crate::cli) fn set_aside(&mut self, name: &str) {
         let path = self.root.join(name);
-        self.moved.push((path.clone(), aside(&path)));
+        self.moved.push((path.clone(), aside_path(&path)));
     }
 
     /// Applies the collected changes. Returns whether there were any.
@@ -215,7 +215,7 @@ impl Directory {
 }
 
 /// Returns an unused name to which `path` can be moved.
-pub(in crate::cli) fn aside(path: &Path) -> PathBuf {
+pub(in crate::cli) fn aside_path(path: &Path) -> PathBuf {
     let mut aside = path.with_added_extension("removed");
     let mut number = 1;
     while aside.symlink_metadata().is_ok() {

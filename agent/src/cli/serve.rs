@@ -170,7 +170,7 @@ impl Signals {
     }
 
     /// Completes at the first stop signal.
-    pub(super) fn asked_to_stop(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(super) fn stop_requested(&self) -> impl Future<Output = ()> + Send + use<> {
         self.stop_signals_received(1)
     }
 
@@ -234,7 +234,7 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
     let expiry = log_expiry(Settings::of(&local).scope, reloads.clone(), Files::of_client);
     let control = async move {
         crate::process::systemd::ready();
-        let mut stop_signal = std::pin::pin!(signals.asked_to_stop());
+        let mut stop_signal = std::pin::pin!(signals.stop_requested());
         loop {
             tokio::select! {
                 () = &mut stop_signal => break,
@@ -268,7 +268,7 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, confi
     let upgrader = Upgrader::new(&local, log.lock().unwrap_or_else(PoisonError::into_inner).handle());
     let process = Process { on_waiting: crate::process::systemd::ready, upgrader: upgrader.clone() };
     let builder = crate::AgentBuilder { process, ..Agent::builder(local).lease_guard() };
-    let agent = match builder.start(signals.asked_to_stop()).await {
+    let agent = match builder.start(signals.stop_requested()).await {
         Ok(Some(agent)) => agent,
         Ok(None) => return ExitCode::SUCCESS,
         Err(error) => {
@@ -277,7 +277,7 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, confi
         }
     };
     agent.show_log_queue(log.lock().unwrap_or_else(PoisonError::into_inner).handle());
-    let stop_signal = signals.asked_to_stop();
+    let stop_signal = signals.stop_requested();
     let stopping = async move {
         stop_signal.await;
         upgrader.iter().for_each(Upgrader::shut_down);
@@ -323,7 +323,7 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     let volumes = local.volumes().unwrap_or_default();
     tokio::select! {
         () = member_file::await_volumes(&volumes, crate::process::systemd::ready) => {}
-        () = signals.asked_to_stop() => return ExitCode::SUCCESS,
+        () = signals.stop_requested() => return ExitCode::SUCCESS,
     }
     let mut certificates = Changes::of(Files::of_client(&local).paths()).await;
     let mut controller = match crate::raft::controller::RaftController::start(local).await {
@@ -336,7 +336,7 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     member_file::ensure_recorded(&volumes).await;
     // Do not wait for a cluster: the other nodes may start later.
     crate::process::systemd::ready();
-    let mut stop_signal = std::pin::pin!(signals.asked_to_stop());
+    let mut stop_signal = std::pin::pin!(signals.stop_requested());
     let code = loop {
         let certificate_paths = Files::of_client(&configs.borrow()).paths();
         tokio::select! {

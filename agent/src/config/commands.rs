@@ -10,7 +10,7 @@ use dcs_core::registry::Registry;
 
 use super::env::Environment;
 use super::generate::running::{self, RunningServer};
-use super::generate::{Host, laid_over, sample, this_host};
+use super::generate::{Host, sample, this_host, with_effective_overrides};
 use super::local::LocalConfig;
 use super::validate::{self, ValidateOptions};
 use crate::console::prompt::{Console, StandardInput};
@@ -49,7 +49,7 @@ pub(crate) fn validate_config_with(
 
 /// Runs `--generate-sample-config`: writes the sample to `output`, or to stdout.
 pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) -> ExitCode {
-    let environment = match laid_over(environment) {
+    let environment = match with_effective_overrides(environment) {
         Ok(environment) => environment,
         Err(error) => return report_failure(&error.to_string()),
     };
@@ -65,7 +65,7 @@ pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) 
 /// Runs `--generate-config`: writes a configuration for a running local server to `output`, or to stdout. `dsn` is the superuser's
 /// connection string.
 pub fn generate_config(output: Option<&Path>, dsn: Option<&str>, environment: &Environment) -> ExitCode {
-    let environment = match laid_over(environment) {
+    let environment = match with_effective_overrides(environment) {
         Ok(environment) => environment,
         Err(error) => return report_failure(&error.to_string()),
     };

@@ -237,7 +237,7 @@ impl Environment {
     /// # Errors
     ///
     /// A variable has an unknown YAML tag.
-    pub(super) fn checked(&self) -> Result<&Blanks, SyntaxError> {
+    pub(super) fn checked_blanks(&self) -> Result<&Blanks, SyntaxError> {
         self.unknown_tag.clone().map_or(Ok(&self.blanks), Err)
     }
 

@@ -50,7 +50,7 @@ const OTHER_PATHS: [&str; 9] = [
 const REPOSITORY_PATHS: [&str; 3] = ["ca_file", "config_file", "include_path"];
 
 /// The placeholder in a command that expands to the directory of the file that sets the command.
-pub(crate) const HERE: &str = "{here}";
+pub(crate) const HERE_PLACEHOLDER: &str = "{here}";
 
 /// The commands that may contain [`HERE`]. PostgreSQL expands percent signs in those under `postgresql`.
 const COMMANDS: [&str; 7] = [
@@ -79,7 +79,7 @@ pub(super) fn included(tree: &Mapping) -> Result<Vec<PathBuf>, KeyError> {
     let invalid = || error(INCLUDE, entry, "it is not a list of file names", "write it as in `[patroni.local.yml]`");
     let value = entry.node.to_value();
     let names = value.as_array().ok_or_else(invalid)?;
-    names.iter().map(|name| Ok(beside(&entry.place, path_in(INCLUDE, name).ok_or_else(invalid)?))).collect()
+    names.iter().map(|name| Ok(resolve_relative_to(&entry.place, path_in(INCLUDE, name).ok_or_else(invalid)?))).collect()
 }
 
 /// Applies `quorate.relative_paths`: resolves each relative path against the directory of the file that sets it.
@@ -95,7 +95,7 @@ pub(super) fn resolve_paths(tree: &mut Mapping) -> Result<(), KeyError> {
     for key in node_keys.chain(repository_keys) {
         let Some((value, place)) = tree.find(&key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { continue };
         if let Some(path) = path_in(&key, &value).filter(|path| path.is_relative()) {
-            tree.insert_at(&Vec::from_iter(key.split('.')), beside(&place, path).to_string_lossy().into(), &place);
+            tree.insert_at(&Vec::from_iter(key.split('.')), resolve_relative_to(&place, path).to_string_lossy().into(), &place);
         }
     }
     for key in COMMANDS {
@@ -106,13 +106,13 @@ pub(super) fn resolve_paths(tree: &mut Mapping) -> Result<(), KeyError> {
 
 fn resolve_command(tree: &mut Mapping, key: &str) {
     let Some((value, place)) = tree.find(key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { return };
-    let Some(command) = value.as_str().filter(|command| command.contains(HERE)) else { return };
-    let directory: PathBuf = beside(&place, Path::new(".")).components().collect();
+    let Some(command) = value.as_str().filter(|command| command.contains(HERE_PLACEHOLDER)) else { return };
+    let directory: PathBuf = resolve_relative_to(&place, Path::new(".")).components().collect();
     let mut quoted_directory = quote(&directory.to_string_lossy());
     if key.starts_with("postgresql.") {
         quoted_directory = quoted_directory.replace('%', "%%");
     }
-    tree.insert_at(&Vec::from_iter(key.split('.')), command.replace(HERE, &quoted_directory).into(), &place);
+    tree.insert_at(&Vec::from_iter(key.split('.')), command.replace(HERE_PLACEHOLDER, &quoted_directory).into(), &place);
 }
 
 /// Applies `quorate.secret_files`: sets each listed setting to the content of its file. Returns warnings.
@@ -142,7 +142,7 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
             }
             Some(other) => return Err(refuse(format!("`{key}` is also set at {other}"), "remove one of the two")),
             None => {
-                let file = beside(place, file);
+                let file = resolve_relative_to(place, file);
                 let hint = "the file must hold the value on one line, and this user must be able to read it";
                 let secret =
                     read_secret(&file).map_err(|reason| refuse(format!("cannot read `{key}` from {}: {reason}", file.display()), hint))?;
@@ -175,7 +175,7 @@ fn read_secret(file: &Path) -> io::Result<String> {
 }
 
 /// Resolves `path` against the directory of the file that contains `place`, or against the working directory if `place` is a variable.
-fn beside(place: &Place, path: &Path) -> PathBuf {
+fn resolve_relative_to(place: &Place, path: &Path) -> PathBuf {
     let joined = match place.source() {
         Source::File(file) => file.with_file_name("").join(path),
         Source::Variable(_) => path.to_owned(),

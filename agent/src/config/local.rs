@@ -238,7 +238,7 @@ impl LocalConfig {
     pub(super) fn with_archiving(&self, dynamic: &Map<String, Value>) -> Result<Map<String, Value>, ConfigError> {
         let mut tree = self.tree.clone();
         if let Some(repository) = self.operations()?.repository {
-            super::sections::archiving::add(&mut tree, dynamic, &repository, crate::program::with_subcommands());
+            super::sections::archiving::add(&mut tree, dynamic, &repository, crate::program::path_if_has_subcommands());
         }
         Ok(tree)
     }
@@ -350,12 +350,12 @@ impl LocalConfig {
     }
 
     fn read_store(&self, needs_name: bool) -> Result<StoreSettings, ConfigError> {
-        let merged = merge::effective(&Map::new(), &self.tree).map_err(|error| self.located(error))?;
+        let merged = merge::effective(&Map::new(), &self.tree).map_err(|error| self.with_location(error))?;
         Ok(StoreSettings::read(&Section::root(&merged.tree, &self.places), &self.places, &self.stores, needs_name)?)
     }
 
     /// Adds the source location of the key to `error`, unless it already has one.
-    pub(super) fn located(&self, mut error: KeyError) -> KeyError {
+    pub(super) fn with_location(&self, mut error: KeyError) -> KeyError {
         if error.place == KeyPlace::Unknown
             && let Some(place) = self.places.nearest(&error.key)
         {

@@ -51,8 +51,8 @@ pub use self::env::{CONFIGURATION, PREFIX};
 pub use self::error::{ConfigError, KeyError, KeyPlace};
 pub(crate) use ha_engine::postgres::words::quote as quoted;
 
-pub(crate) use self::files::HERE;
-pub(crate) use self::generate::running::{OWN_PARAMETERS, RunningServer};
+pub(crate) use self::files::HERE_PLACEHOLDER;
+pub(crate) use self::generate::running::{LOCAL_PARAMETERS, RunningServer};
 pub use self::local::LocalConfig;
 pub(crate) use self::overrides::Override;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
@@ -78,7 +78,7 @@ pub(crate) use self::source::unknown_keys_in;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::tree::{Content, Entry, Mapping, Node, Places, deep_equal};
 pub use self::tree::{Place, Source};
-pub(crate) use self::validate::USUAL_LOWEST_TTL;
+pub(crate) use self::validate::STANDARD_MIN_TTL;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::validate::printed;
 pub use self::validate::{ValidateOptions, validate};

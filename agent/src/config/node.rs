@@ -16,7 +16,7 @@ use super::sections::{bootstrap, postgresql, tags, volumes, watchdog};
 /// Returns this node's settings for the `dynamic` configuration, with warnings about adjusted or rejected values.
 pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<(EffectiveSettings, Vec<String>), ConfigError> {
     let (mut global, mut warnings) = GlobalConfig::from_document(dynamic).map_err(dynamic_key_error)?;
-    let merged = merge::effective(dynamic, &local.with_archiving(dynamic)?).map_err(|error| local.located(error))?;
+    let merged = merge::effective(dynamic, &local.with_archiving(dynamic)?).map_err(|error| local.with_location(error))?;
     warnings.extend(merged.warnings);
     let root = Section::root(&merged.tree, local.places());
     check_citus(&root)?;
@@ -48,10 +48,10 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
 }
 
 /// Returns all errors that prevent startup, except those that an earlier error masks.
-pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
+pub(super) fn startup_errors(local: &LocalConfig) -> Vec<ConfigError> {
     let merged = match merge::effective(&Map::new(), local.tree()) {
         Ok(merged) => merged,
-        Err(error) => return vec![local.located(error).into()],
+        Err(error) => return vec![local.with_location(error).into()],
     };
     let root = Section::root(&merged.tree, local.places());
     let scope = root.required_text("scope");
@@ -120,11 +120,15 @@ fn keep_divergent_wal(root: &Section<'_>) -> Result<Option<PathBuf>, KeyError> {
 }
 
 /// Returns the messages to log at startup and on reload: conflicts, ineffective settings and unsupported features.
-pub(super) fn remarks(local: &LocalConfig) -> Vec<(tracing::Level, String)> {
+pub(super) fn notices(local: &LocalConfig) -> Vec<(tracing::Level, String)> {
     let mut remarks = Vec::new();
     if let Some(Value::Object(configured)) = local.tree().get("tags") {
-        remarks
-            .extend(tags::contradictions(configured).into_iter().chain(tags::quoted(configured)).map(|line| (tracing::Level::WARN, line)));
+        remarks.extend(
+            tags::conflict_warnings(configured)
+                .into_iter()
+                .chain(tags::quoted_false_warnings(configured))
+                .map(|line| (tracing::Level::WARN, line)),
+        );
     }
     if let Some(name) = local.tree().get("name").and_then(Value::as_str).filter(|name| !ha_engine::settings::fits_application_name(name)) {
         let limit = "PostgreSQL needs a `name` of at most 63 printable ASCII characters";

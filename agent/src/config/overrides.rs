@@ -26,7 +26,7 @@ pub(crate) struct Override {
 }
 
 impl Override {
-    pub(crate) const REMEDY: &str =
+    pub(crate) const HINT: &str =
         "remove the local setting and reload the agent, or remove the dynamic one and set it on each node instead";
 }
 

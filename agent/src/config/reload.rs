@@ -168,7 +168,7 @@ impl AgentSettings {
         let Some(section) = settings.bootstrap.as_ref().filter(|_| !state.bootstrap_notice_done && !dynamic.is_empty()) else { return };
         // Compare the section in the form in which it would have been stored.
         let wanted = GlobalConfig::adjusted_document(&section.dcs);
-        let differences = bootstrap::without_effect(wanted.as_ref().unwrap_or(&section.dcs), dynamic);
+        let differences = bootstrap::differing_paths(wanted.as_ref().unwrap_or(&section.dcs), dynamic);
         // Later differences come from edits of the dynamic configuration.
         state.bootstrap_notice_done = state.is_member || !differences.is_empty();
         if !differences.is_empty() {
@@ -206,7 +206,7 @@ fn log_warnings_and_notices(local: &LocalConfig) {
     for line in local.warnings().iter().filter(|line| !yaml::is_about_repeated_key(line)) {
         warn!("{line}");
     }
-    for (level, line) in node::remarks(local) {
+    for (level, line) in node::notices(local) {
         match level {
             Level::ERROR => error!("{line}"),
             Level::WARN => warn!("{line}"),

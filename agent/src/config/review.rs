@@ -108,12 +108,12 @@ fn value_at<'a>(document: &'a Map<String, Value>, path: &str) -> Option<&'a Valu
 
 /// Returns the invalid values and probable typos in `document`.
 pub(crate) fn mistakes(document: &Map<String, Value>) -> Vec<Mistake> {
-    mistakes_given(document, &[])
+    mistakes_with_accepted_parameters(document, &[])
 }
 
 /// Like `mistakes`, but skips the parameters that every member accepts. `accepted` lists, for each member, the parameters outside the
 /// catalog that its PostgreSQL accepts.
-pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<String>]) -> Vec<Mistake> {
+pub(crate) fn mistakes_with_accepted_parameters(document: &Map<String, Value>, accepted: &[&Vec<String>]) -> Vec<Mistake> {
     const UNUSABLE: &str = "the agents keep their previous timings and PostgreSQL settings until it is corrected";
     let timings = GlobalConfig::from_document(document).map_or_else(|error| vec![format!("{error}: {UNUSABLE}")], |(_, warnings)| warnings);
     let merged = merge::effective(document, &Map::new())
@@ -195,14 +195,14 @@ fn parameter(name: &str, value: &Value) -> Option<Mistake> {
 }
 
 /// Whether a change from `before` to `after` must also be checked on the members' PostgreSQL servers.
-pub(crate) fn concerns_servers(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
+pub(crate) fn needs_server_review(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
     let quorate_keys = overrides::QUORATE_KEYS.map(|key| format!("quorate.{key}"));
     let mut keys = ["postgresql", "standby_cluster"].into_iter().chain(quorate_keys.iter().map(String::as_str));
     keys.any(|key| value_at(before, key) != value_at(after, key))
 }
 
 /// Returns the parameters whose change from `before` to `after` needs a restart of PostgreSQL.
-pub(crate) fn restarts(before: &Map<String, Value>, after: &Map<String, Value>) -> BTreeSet<String> {
+pub(crate) fn parameters_needing_restart(before: &Map<String, Value>, after: &Map<String, Value>) -> BTreeSet<String> {
     let settings = |document| -> BTreeSet<(String, Option<String>)> {
         let restarting = parameters(document).filter(|(name, _)| catalog::needs_restart(name));
         restarting.map(|(name, value)| (name.to_ascii_lowercase(), guc_text(value))).collect()
@@ -257,8 +257,8 @@ mod tests {
     #[test]
     fn parameter_accepted_by_every_server_is_not_reported() {
         let (document, accepted) = (json!({"postgresql": {"parameters": {"Brand_New": 1}}}), vec!["brand_new".to_owned()]);
-        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&accepted, &accepted]), []);
-        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&accepted, &Vec::new()]).len(), 1);
+        assert_eq!(mistakes_with_accepted_parameters(document.as_object().unwrap(), &[&accepted, &accepted]), []);
+        assert_eq!(mistakes_with_accepted_parameters(document.as_object().unwrap(), &[&accepted, &Vec::new()]).len(), 1);
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
         let after = document(json!({"wal_level": "hot_standby", "hot_standby": true, "Max_Connections": 200, "work_mem": "8MB"}));
         assert_eq!(mistakes(before.as_object().unwrap()), []);
         assert_eq!(
-            Vec::from_iter(restarts(before.as_object().unwrap(), after.as_object().unwrap())),
+            Vec::from_iter(parameters_needing_restart(before.as_object().unwrap(), after.as_object().unwrap())),
             ["max_connections", "shared_buffers"]
         );
     }

@@ -35,7 +35,7 @@ pub(super) fn load(path: Option<&Path>, environment: &Environment) -> Result<Loa
     let mut findings = Findings { warnings: environment.warnings().to_vec(), blanks: Blanks::default() };
     if let Some(path) = path.filter(|path| path.exists()) {
         let mut tree = load_path(path, &mut findings)?;
-        findings.blanks.extend(environment.checked()?);
+        findings.blanks.extend(environment.checked_blanks()?);
         environment.apply_to(&mut tree);
         return findings.finish(Origin::Path(path.to_owned()), tree);
     }
@@ -46,7 +46,7 @@ pub(super) fn load(path: Option<&Path>, environment: &Environment) -> Result<Loa
             return findings.finish(Origin::Configuration, tree);
         }
     }
-    findings.blanks.extend(environment.checked()?);
+    findings.blanks.extend(environment.checked_blanks()?);
     findings.finish(Origin::Environment, environment.tree().clone())
 }
 

@@ -227,7 +227,7 @@ impl Console {
 
     /// Writes a line to standard error, for a command whose output must match that of `patronictl`. A console without standard error omits
     /// the line.
-    pub(crate) fn remark(&mut self, text: &str) {
+    pub(crate) fn note_on_stderr(&mut self, text: &str) {
         if self.stderr.is_some() {
             self.progress(text);
         }

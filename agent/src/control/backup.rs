@@ -15,15 +15,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 impl Session<'_> {
     /// Takes a backup that begins after this call. If the primary changes, the new primary repeats the backup.
     pub(crate) async fn backup(self, progress: &mut (dyn FnMut(&str) + Send)) -> Result<Backup, Error> {
-        let id: u64 = self.ask("backup", json!({})).await?;
+        let id: u64 = self.post_operation("backup", json!({})).await?;
         let began = tokio::time::Instant::now();
         let mut wait = self.wait();
         let mut reported = Reported::default();
         loop {
-            let status: BackupStatus = match self.ask("backups", json!({})).await {
+            let status: BackupStatus = match self.post_operation("backups", json!({})).await {
                 Ok(status) => status,
                 Err(error) => {
-                    wait.again(format!("the result of the backup is unknown: {error}")).await?;
+                    wait.sleep_or_fail(format!("the result of the backup is unknown: {error}")).await?;
                     continue;
                 }
             };
@@ -31,14 +31,15 @@ impl Session<'_> {
                 return outcome(ended);
             }
             let Some(running) = &status.backups.running else {
-                wait.again("the backup stays queued: it needs a primary under Quorate, and waits for an upgrade or a restore").await?;
+                wait.sleep_or_fail("the backup stays queued: it needs a primary under Quorate, and waits for an upgrade or a restore")
+                    .await?;
                 continue;
             };
             // A backup's duration depends on the data size, so the timeout restarts while the agent that runs the backup responds.
             if status.is_running_here {
                 wait = self.wait();
             }
-            wait.again(format!("the agent of {}, which began the backup, does not respond", running.member)).await?;
+            wait.sleep_or_fail(format!("the agent of {}, which began the backup, does not respond", running.member)).await?;
             if reported.backup != Some(running.id) {
                 let what = if running.id < id { "waiting for an earlier backup on" } else { "backing up" };
                 progress(&format!("{what} {}", running.member));
@@ -56,7 +57,7 @@ impl Session<'_> {
     /// Returns the contents of the repository. This has no timeout, because the agent limits how long its read may stall.
     pub(crate) async fn catalogue(self) -> Result<RepositoryReport, Error> {
         loop {
-            if let Some(report) = self.ask("catalogue", json!({})).await? {
+            if let Some(report) = self.post_operation("catalogue", json!({})).await? {
                 return Ok(report);
             }
         }
@@ -64,11 +65,11 @@ impl Session<'_> {
 
     /// Confirms `expiry`, and waits until its outdated backups have been deleted.
     pub(crate) async fn expire(self, expiry: &Expiry) -> Result<(), Error> {
-        let () = self.ask("expire", json!(expiry)).await?;
+        let () = self.post_operation("expire", json!(expiry)).await?;
         let mut wait = self.wait();
         let mut last_count = usize::MAX;
         loop {
-            let status: BackupStatus = self.ask("backups", json!({})).await?;
+            let status: BackupStatus = self.post_operation("backups", json!({})).await?;
             if let Some(error) = status.backups.expiry_error {
                 return Err(Error::new(ErrorKind::Failed, format!("the expiry has failed: {error}")));
             }
@@ -79,7 +80,8 @@ impl Session<'_> {
             if count < last_count {
                 (last_count, wait) = (count, self.wait());
             }
-            wait.again("the expiry is confirmed, and the primary is still deleting; `quoratectl backup --list` shows the rest").await?;
+            wait.sleep_or_fail("the expiry is confirmed, and the primary is still deleting; `quoratectl backup --list` shows the rest")
+                .await?;
         }
     }
 }

@@ -16,11 +16,11 @@ use super::agents::{Agents, WithTimeout};
 use super::changes::Changes;
 use super::config::Config;
 use super::error::{Error, ErrorKind};
-use super::handover::{Handover, Kind, Latitude, Request, Switchover};
+use super::handover::{Fallback, Handover, Kind, Request, Switchover};
 use super::members::{Reinitialize, Reloaded, Restart};
 use super::rest_client::RestClient;
 use super::rolling::Step;
-use super::session::{Cluster, STEP, Session};
+use super::session::{Cluster, STEP_TIMEOUT, Session};
 use super::settings::Settings;
 use super::settle::OtherAgents;
 use super::topology::Topology;
@@ -181,7 +181,7 @@ impl Client {
     }
 
     pub(crate) fn new(cluster: Cluster, agents: Arc<dyn Agents>) -> Self {
-        Self { cluster, agents: WithTimeout { agents, timeout: STEP } }
+        Self { cluster, agents: WithTimeout { agents, timeout: STEP_TIMEOUT } }
     }
 
     /// Sets the timeout of each wait and each request, to an agent or to the store. The default is 10 minutes. A store request also times
@@ -213,20 +213,20 @@ impl Client {
     /// Switches over, and waits until the new leader accepts writes. If the leader's agent is unreachable, writes the request to the store.
     pub async fn switchover(&self, switchover: Switchover) -> Result<Handover, Error> {
         let Switchover { leader, candidate, site } = switchover;
-        self.session().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Latitude::Store).await
+        self.session().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Fallback::Store).await
     }
 
     /// Promotes `candidate`, with or without a current leader. In a synchronous mode it must be a synchronous standby.
     pub async fn failover(&self, candidate: &str) -> Result<Handover, Error> {
-        self.promote(candidate, Latitude::Store).await
+        self.promote(candidate, Fallback::Store).await
     }
 
     /// Like [`Client::failover`], even if that loses acknowledged commits.
     pub async fn force_failover(&self, candidate: &str) -> Result<Handover, Error> {
-        self.promote(candidate, Latitude::DataLoss).await
+        self.promote(candidate, Fallback::DataLoss).await
     }
 
-    async fn promote(&self, candidate: &str, latitude: Latitude) -> Result<Handover, Error> {
+    async fn promote(&self, candidate: &str, latitude: Fallback) -> Result<Handover, Error> {
         let request = Request { kind: Kind::Failover, leader: None, candidate: Some(candidate.to_owned()), site: None, at: None };
         self.session().hand_over(request, latitude).await
     }

@@ -51,7 +51,7 @@ impl Session<'_> {
         self.cluster.existing_view().await?;
         let mut document = base.document.clone();
         merge_patch(&mut document, patch);
-        let with_servers = review::concerns_servers(&base.document, &document);
+        let with_servers = review::needs_server_review(&base.document, &document);
         let review = self.review(&document, with_servers).await?;
         if let Some(error) = review.trial_error {
             return Err(Error { message: format!("the patch was not applied: {}", error.message), ..error });
@@ -117,7 +117,7 @@ impl Session<'_> {
                 let problem = format!("{} members didn't recognized pause state after {loop_wait} seconds", missing.join(", "));
                 return Err(Error::new(ErrorKind::Unfinished, problem));
             }
-            wait.again(format!("{} has not applied the mode", missing.join(", "))).await?;
+            wait.sleep_or_fail(format!("{} has not applied the mode", missing.join(", "))).await?;
         }
     }
 }

@@ -65,7 +65,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Switchover => "switchover",
             Self::Failover => "failover",
@@ -82,7 +82,7 @@ impl Kind {
 
 /// The fallbacks that a switchover or failover may use. Each level includes the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Latitude {
+pub(crate) enum Fallback {
     /// The request is only sent to the agent.
     None,
     /// The request is written to the store if the agent is unreachable.
@@ -124,7 +124,7 @@ pub(crate) enum Stored {
     /// The request is in the store.
     Pending,
     /// This member has taken over in the meantime, and the request is not in the store.
-    Overtaken(MemberName),
+    Superseded(MemberName),
 }
 
 /// Returns the lock holder, unless that is still `old`.
@@ -166,7 +166,7 @@ impl<'a> Checks<'a> {
         let mut names: Vec<&str> = others.filter(|member| !member.record.tags.nofailover()).map(|member| member.name.as_str()).collect();
         names.sort_unstable();
         if names.is_empty() {
-            return Err(Error::new(ErrorKind::NoCandidate, format!("No candidates found to {} to{}", self.kind.word(), self.in_site())));
+            return Err(Error::new(ErrorKind::NoCandidate, format!("No candidates found to {} to{}", self.kind.as_str(), self.in_site())));
         }
         Ok(names)
     }
@@ -198,11 +198,11 @@ impl<'a> Checks<'a> {
 
 impl Session<'_> {
     /// Sends the request to the leader, or to the candidate if there is no leader. Returns the body of the response.
-    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request, fallback: Latitude) -> Result<String, Error> {
-        let probe_timeout = if fallback >= Latitude::Store { FALLBACK_AFTER } else { session::PROBE_TIMEOUT };
+    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request, fallback: Fallback) -> Result<String, Error> {
+        let probe_timeout = if fallback >= Fallback::Store { FALLBACK_AFTER } else { session::PROBE_TIMEOUT };
         let member = recipient(view, request).ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?;
         let body = request.body();
-        let response = match self.send_probing(&member, Method::POST, request.kind.word(), Some(&body), probe_timeout).await {
+        let response = match self.send_probing(&member, Method::POST, request.kind.as_str(), Some(&body), probe_timeout).await {
             Err(error) if request.kind == Kind::Switchover && error.status == Some(501) && error.message.contains(NOT_SUPPORTED) => {
                 self.send_probing(&member, Method::POST, "failover", Some(&body), probe_timeout).await
             }
@@ -216,7 +216,7 @@ impl Session<'_> {
     /// A request that remains after another member has taken over would cause a second change of leader.
     pub(crate) async fn store_handover(self, old: Option<&MemberName>, request: &Request) -> Result<Stored, Error> {
         if let Some(new) = successor(&self.cluster.view().await?, old) {
-            return Ok(Stored::Overtaken(new.clone()));
+            return Ok(Stored::Superseded(new.clone()));
         }
         let name = |name: &Option<String>| name.as_deref().filter(|name| !name.is_empty()).map(MemberName::from);
         let key = FailoverRequest { leader: name(&request.leader), candidate: name(&request.candidate), scheduled_at: request.at };
@@ -226,11 +226,11 @@ impl Session<'_> {
         };
         self.cluster.wake_engine();
         written.map_err(|error| self.cluster.store_error(&error))?;
-        Ok(self.withdraw_if_overtaken(old, &key).await.map_or(Stored::Pending, Stored::Overtaken))
+        Ok(self.withdraw_if_superseded(old, &key).await.map_or(Stored::Pending, Stored::Superseded))
     }
 
     /// Removes the request `key` and returns the new leader, if the lock holder changed between the caller's check and its write.
-    pub(super) async fn withdraw_if_overtaken(self, old: Option<&MemberName>, key: &FailoverRequest) -> Option<MemberName> {
+    pub(super) async fn withdraw_if_superseded(self, old: Option<&MemberName>, key: &FailoverRequest) -> Option<MemberName> {
         let view = self.cluster.view().await.ok()?;
         let new = successor(&view, old)?;
         if let Some(stored) = view.failover.as_ref().filter(|stored| stored.request == *key) {
@@ -241,25 +241,25 @@ impl Session<'_> {
     }
 
     /// Checks and sends the request, and waits until the new leader's server runs in that role.
-    pub(super) async fn hand_over(self, mut request: Request, fallback: Latitude) -> Result<Handover, Error> {
+    pub(super) async fn hand_over(self, mut request: Request, fallback: Fallback) -> Result<Handover, Error> {
         let view = self.cluster.existing_view().await?;
         let checks = Checks { cluster: &self.cluster.name, view: &view, kind: request.kind, site: request.site.as_deref() };
         if request.kind == Kind::Switchover {
             request.leader = Some(checks.leader(request.leader.as_deref())?.to_owned());
         }
         checks.candidate(request.candidate.as_deref())?;
-        if let Some(candidate) = request.candidate.as_deref().filter(|name| fallback < Latitude::DataLoss && checks.may_lose_commits(name))
+        if let Some(candidate) = request.candidate.as_deref().filter(|name| fallback < Fallback::DataLoss && checks.may_lose_commits(name))
         {
             let problem = format!("{candidate} is not a synchronous standby and may lack commits; choose another, or use `force_failover`");
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
-        if request.kind == Kind::Failover && fallback < Latitude::DataLoss && self.needs_votes(&view).await {
+        if request.kind == Kind::Failover && fallback < Fallback::DataLoss && self.needs_votes(&view).await {
             let problem = "without the leader, any quorum standby may lack commits; wait for the election, or use `force_failover`";
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
         match self.request_handover(&view, &request, fallback).await {
-            Err(error) if error.kind == ErrorKind::Unreachable && fallback >= Latitude::Store => {
-                tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
+            Err(error) if error.kind == ErrorKind::Unreachable && fallback >= Fallback::Store => {
+                tracing::warn!("{error}; writing the {} request into the store", request.kind.as_str());
                 self.store_handover(view.leader_name(), &request).await?;
             }
             // `Unfinished` with a status only means that the agent stopped waiting after two cycles, so the client continues to wait.
@@ -306,7 +306,7 @@ impl Session<'_> {
                 },
                 Err(error) => error.message,
             };
-            wait.again(reason).await?;
+            wait.sleep_or_fail(reason).await?;
         }
     }
 
@@ -327,12 +327,12 @@ impl Session<'_> {
         }
         let refusal = self.last_refusal(recipient(view, request).as_ref()).await?;
         // The agent has refused before the request reached the store, or has responded with the journal's text.
-        if refusal.what.ends_with(&error.message) {
+        if refusal.message.ends_with(&error.message) {
             return Some(refusal.candidates.join("; ")).filter(|reasons| !reasons.is_empty());
         }
         let has_reached_election = error.message == format!("{} failed", request.kind.title()) || error.kind == ErrorKind::Unfinished;
         let is_about_candidate = refusal.candidate.is_none() || refusal.candidate == request.candidate;
-        (has_reached_election && is_about_candidate && !refusal.is_of_rest_api).then(|| refusal.to_string())
+        (has_reached_election && is_about_candidate && !refusal.is_from_rest_api).then(|| refusal.to_string())
     }
 
     async fn last_refusal(self, member: Option<&Member>) -> Option<journal::Refusal> {

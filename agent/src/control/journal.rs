@@ -27,18 +27,18 @@ pub(crate) async fn read(agents: &dyn Agents, member: &Member, endpoint: &str) -
 /// A journal entry about a switchover or failover that did not take place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    pub(super) what: String,
+    pub(super) message: String,
     /// The candidate that the request named.
     pub(super) candidate: Option<String>,
     /// The verdict on each member that was considered.
     pub(super) candidates: Vec<String>,
     /// Whether the request was refused before it reached the store.
-    pub(super) is_of_rest_api: bool,
+    pub(super) is_from_rest_api: bool,
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)?;
+        f.write_str(&self.message)?;
         if self.candidates.is_empty() { Ok(()) } else { write!(f, " ({})", self.candidates.join("; ")) }
     }
 }
@@ -54,10 +54,10 @@ pub(super) fn last_refusal(journal: &Value) -> Option<Refusal> {
     let verdict = |candidate: &Value| Some(printable(&format!("{}: {}", candidate["member"].as_str()?, candidate["reason"].as_str()?)));
     let facts = &last["facts"];
     Some(Refusal {
-        what: printable(last["what"].as_str()?),
+        message: printable(last["what"].as_str()?),
         candidate: facts["candidate"].as_str().or(facts["requested_candidate"].as_str()).map(str::to_owned),
         candidates: last["candidates"].as_array().into_iter().flatten().filter_map(verdict).collect(),
-        is_of_rest_api: last["rule"] == Rule::RequestRefused.name(),
+        is_from_rest_api: last["rule"] == Rule::RequestRefused.name(),
     })
 }
 

@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::error::{Error, ErrorKind};
-use super::session::{POLL, Session};
+use super::session::{POLL_INTERVAL, Session};
 use crate::format::status_json::Status;
 
 /// A member that spends this long without data and without a running copy has failed to clone. After a successful copy, a member is in
@@ -197,17 +197,17 @@ impl Session<'_> {
                 Ok(status) => status,
                 // Its agent may be restarting.
                 Err(error) => {
-                    wait.again(error).await?;
+                    wait.sleep_or_fail(error).await?;
                     continue;
                 }
             };
-            match server.observe(&status, POLL) {
+            match server.observe(&status, POLL_INTERVAL) {
                 Progress::Running => return Ok(()),
                 Progress::Copying => wait = self.wait(),
                 Progress::Working | Progress::Waiting => {}
                 Progress::Failed(problem) => return Err(Error::new(ErrorKind::Failed, format!("{name} {problem}"))),
             }
-            wait.again(format!("{name} is in the state `{}`", Status(&status).state())).await?;
+            wait.sleep_or_fail(format!("{name} is in the state `{}`", Status(&status).state())).await?;
         }
     }
 

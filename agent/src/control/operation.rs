@@ -45,7 +45,7 @@ impl Session<'_> {
 
     /// Sends `POST /operation/{route}` to each agent in turn, leader first, until one accepts or refuses it. Each request is
     /// safe to repeat.
-    pub(super) async fn ask<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
+    pub(super) async fn post_operation<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
         let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST_TIMEOUT)), ..self } };
         let mut failure = Error::new(ErrorKind::Unreachable, format!("no agent of cluster {} is running", self.cluster.name));
         for member in leader_first(&self.cluster.existing_view().await?) {
@@ -65,7 +65,7 @@ impl Session<'_> {
     }
 
     pub(crate) async fn check_operation(self, request: &Request) -> Result<Assessment, Error> {
-        self.ask("check", json!(request)).await
+        self.post_operation("check", json!(request)).await
     }
 
     /// Reports the progress of the leader's agent within a long step, at growing intervals. Never returns.
@@ -103,7 +103,7 @@ impl Session<'_> {
     }
 
     async fn start_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
-        let operation: Operation = self.ask("start", json!(request)).await?;
+        let operation: Operation = self.post_operation("start", json!(request)).await?;
         if operation.phase == Phase::Preparing {
             observer(&operation);
         }
@@ -114,7 +114,7 @@ impl Session<'_> {
     pub(crate) async fn complete_operation(self, operation: &Operation, observer: Observer<'_>) -> Result<Operation, Error> {
         let mut operation = operation.clone();
         if operation.phase == Phase::Ready {
-            operation = self.ask("confirm", json!({"id": operation.id})).await?;
+            operation = self.post_operation("confirm", json!({"id": operation.id})).await?;
         }
         if !operation.phase.has_ended() {
             observer(&operation);
@@ -124,7 +124,7 @@ impl Session<'_> {
         let members = self.await_members(&operation, || self.wait()).await;
         let loss = self.unlogged_loss(&operation, &members).await.map_err(unfinished)?;
         let settled = members.map_err(|error| unfinished(with_loss(error, loss)))?;
-        let mut operation: Operation = self.ask("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
+        let mut operation: Operation = self.post_operation("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
         operation.assessment.notes.extend(settled.notes());
         operation.assessment.notes.extend(loss.map(str::to_owned));
         Ok(operation)
@@ -132,7 +132,7 @@ impl Session<'_> {
 
     /// Rolls `operation` back, and waits for the members.
     pub(crate) async fn abort_operation(self, operation: &Operation) -> Result<(), Error> {
-        let operation = self.ask("abort", json!({"id": operation.id})).await?;
+        let operation = self.post_operation("abort", json!({"id": operation.id})).await?;
         self.await_rollback(&operation).await
     }
 
@@ -140,7 +140,7 @@ impl Session<'_> {
     async fn watch(self, mut operation: Operation, goal: Phase, observer: Observer<'_>) -> Result<Operation, Error> {
         let mut wait = self.wait();
         while operation.phase < goal {
-            wait.again(format!("{operation}; run the command again to keep waiting")).await?;
+            wait.sleep_or_fail(format!("{operation}; run the command again to keep waiting")).await?;
             // With embedded Raft, a restart of an agent can interrupt the store.
             let Ok((view, current)) = self.operation().await else { continue };
             let current = match current.filter(|current| current.id >= operation.id) {
@@ -198,7 +198,7 @@ impl Session<'_> {
         let is_verified = stored.members().all(|(_, has_finished)| has_finished);
         if is_verified || !problems.is_empty() {
             // A failure is harmless: without the acknowledgment, the next command only waits again.
-            let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
+            let _ = self.post_operation::<Operation>("confirm", json!({"id": operation.id})).await;
         }
         Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
@@ -235,7 +235,7 @@ impl Session<'_> {
                 Ok(_) => return Ok(Settled::default()),
                 Err(error) => error.message,
             };
-            wait.again(reason).await?;
+            wait.sleep_or_fail(reason).await?;
         }
     }
 

@@ -35,7 +35,7 @@ impl Session<'_> {
     pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
         let responses = join_all(members.iter().map(|member| diagnostics(self.agents, member))).await;
         for (member, diagnostics) in members.iter().zip(responses) {
-            let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), Diagnostics::untried_start);
+            let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), Diagnostics::start_check_skip_reason);
             untried.iter().for_each(|reason| tracing::warn!("{}: {}", member.name, printable(reason)));
             if let Some(finding) = diagnostics.as_ref().and_then(&obstacle) {
                 return Err(Error::new(ErrorKind::Invalid, format!("{}: {}", member.name, printable(&finding.cause))));
@@ -45,7 +45,7 @@ impl Session<'_> {
     }
 
     /// Returns `error`, with PostgreSQL's reason appended if `member` cannot start.
-    pub(crate) async fn explained(self, member: &Member, error: Error) -> Error {
+    pub(crate) async fn with_start_failure(self, member: &Member, error: Error) -> Error {
         match self.preflight(std::slice::from_ref(member), Diagnostics::restart_obstacle).await {
             Ok(()) => error,
             Err(reason) => Error { message: format!("{}; {}", error.message, reason.message), ..error },
@@ -69,7 +69,8 @@ impl Session<'_> {
             }
             reporters.into_iter().map(|(text, names)| printable(&format!("{}: {text}", names.join(", "))))
         };
-        let mut mistakes = review::mistakes_given(document, &validations.iter().map(|it| &it.uncatalogued).collect::<Vec<_>>());
+        let mut mistakes =
+            review::mistakes_with_accepted_parameters(document, &validations.iter().map(|it| &it.uncatalogued).collect::<Vec<_>>());
         mistakes.extend(merged(|it| &it.rejected).map(|text| Mistake { text, is_invalid: true }));
         mistakes.extend(merged(|it| &it.warnings).map(|text| Mistake { text, is_invalid: false }));
         Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect(), tried_by, trial_error })

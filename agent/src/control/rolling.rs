@@ -15,9 +15,9 @@ use ha_engine::settings::values;
 
 use super::check::get;
 use super::error::{Error, ErrorKind};
-use super::handover::{Kind, Latitude, Request};
+use super::handover::{Fallback, Kind, Request};
 use super::members::{Restart, version_number};
-use super::session::{STEP, Session, Wait};
+use super::session::{STEP_TIMEOUT, Session, Wait};
 use super::settle::OtherAgents;
 use crate::check::{self, Diagnostics, Responses};
 use crate::format::status_json::{Status, config_of};
@@ -64,7 +64,7 @@ impl Session<'_> {
         mut progress: impl FnMut(Step) -> Result<(), Error> + Send,
     ) -> Result<MemberName, Error> {
         let older_than = restart.older_than.as_deref().map(version_number).transpose()?;
-        let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP));
+        let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP_TIMEOUT));
         let others = if restart.pending { OtherAgents::before_pending_restart(&view.members) } else { OtherAgents::Ignore };
         self.settle_config(&[], others).await?;
         let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
@@ -139,7 +139,7 @@ impl Run<'_> {
         (self.progress)(Step::Restarting(member.name.clone()))?;
         let restart = Restart { timeout: self.plan.restart.timeout.clone(), ..Restart::default() };
         if let Err(error) = self.plan.session.restart(member, &restart).await {
-            return Err(failed("restart", member, self.plan.session.explained(member, error).await));
+            return Err(failed("restart", member, self.plan.session.with_start_failure(member, error).await));
         }
         self.catch_up().await
     }
@@ -156,10 +156,10 @@ impl Run<'_> {
         (self.progress)(Step::SwitchingOver(old.name.clone()))?;
         let wait = Wait::new(READY_TIMEOUT.min(self.plan.limit));
         while let Err(reason) = self.plan.has_successor().await {
-            wait.again(reason).await?;
+            wait.sleep_or_fail(reason).await?;
         }
         let request = Request { kind: Kind::Switchover, leader: Some(old.name.to_string()), candidate: None, site: None, at: None };
-        let moved = session.hand_over(request, Latitude::None).await.map_err(|error| failed("switchover", &old, error))?;
+        let moved = session.hand_over(request, Fallback::None).await.map_err(|error| failed("switchover", &old, error))?;
         self.has_begun = true;
         self.plan.leader = session.member(moved.new_leader.as_str()).await?;
         let statuses = self.catch_up().await?;
@@ -207,7 +207,7 @@ impl Plan<'_> {
             let status = |member: &Member| observed.as_ref().ok().and_then(|(_, statuses)| statuses.of(&member.name)).map(Status);
             if let Some(member) = self.members.iter().find(|member| status(member).is_some_and(Status::has_failed_to_start)) {
                 let error = Error::new(ErrorKind::Failed, format!("{} is in the state `start failed`", member.name));
-                return Err(self.session.explained(member, error).await);
+                return Err(self.session.with_start_failure(member, error).await);
             }
             let settled = observed.and_then(|(_, statuses)| {
                 let goal = *goal.get_or_insert(running(&statuses, &self.leader.name)?.received());
@@ -223,7 +223,7 @@ impl Plan<'_> {
             });
             match settled {
                 Ok(statuses) => return Ok(statuses),
-                Err(reason) => wait.again(reason).await?,
+                Err(reason) => wait.sleep_or_fail(reason).await?,
             }
         }
     }

@@ -18,7 +18,7 @@ use super::settings::Settings;
 use crate::format::python;
 
 /// The interval between two checks of a condition.
-pub(super) const POLL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two liveness probes of an agent that is working on a request.
@@ -26,7 +26,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long those probes may go without a response before the agent counts as unreachable.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one step may take, unless the caller sets a limit.
-pub(crate) const STEP: Duration = Duration::from_secs(600);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An open connection to the store of one cluster.
 #[derive(Clone, Debug)]
@@ -176,7 +176,7 @@ impl Session<'_> {
     }
 
     pub(super) fn wait(self) -> Wait {
-        Wait::new(self.limit.unwrap_or(STEP))
+        Wait::new(self.limit.unwrap_or(STEP_TIMEOUT))
     }
 
     /// Starts a wait that times out after `limit`, or after the session's limit if that is shorter.
@@ -207,11 +207,11 @@ impl Wait {
     }
 
     /// Sleeps until the next check. After the limit, fails with the `reason` why the condition does not hold.
-    pub(crate) async fn again(&self, reason: impl ToString) -> Result<(), Error> {
+    pub(crate) async fn sleep_or_fail(&self, reason: impl ToString) -> Result<(), Error> {
         if self.elapsed() >= self.limit {
             return Err(Error::new(ErrorKind::Unfinished, format!("{} (waited {} s)", reason.to_string(), self.limit.as_secs())));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         Ok(())
     }
 }

@@ -136,9 +136,9 @@ impl Session<'_> {
                 return Ok(());
             }
             match awaited.iter().find(|name| !unresponsive_since.contains_key(*name)) {
-                Some(late) => wait.again(format!("{late} {problem}")).await?,
+                Some(late) => wait.sleep_or_fail(format!("{late} {problem}")).await?,
                 // A member that is down is not an error, even if the wait times out before `UNRESPONSIVE_TIMEOUT` has passed.
-                None if wait.again("").await.is_err() => return Ok(()),
+                None if wait.sleep_or_fail("").await.is_err() => return Ok(()),
                 None => {}
             }
             // After a failed read, the next round uses the previous view.

@@ -167,7 +167,7 @@ impl<'a> Run<'a> {
             let observed = match self.observe().await {
                 Err(error) if error.kind == ErrorKind::Store => {
                     self.report("Waiting for the store".to_owned());
-                    wait.again(error).await?;
+                    wait.sleep_or_fail(error).await?;
                     continue;
                 }
                 observed => observed?,
@@ -177,7 +177,7 @@ impl<'a> Run<'a> {
             if let Err(reason) = observed.is_idle(&record.leader) {
                 self.report(format!("Waiting for the former leader: {reason}"));
                 let remedy = "If it is lost, `quoratectl resume` elects another leader";
-                wait.again(reason).await.map_err(|error| reworded(error, |why| format!("{why}. {remedy}")))?;
+                wait.sleep_or_fail(reason).await.map_err(|error| reworded(error, |why| format!("{why}. {remedy}")))?;
                 continue;
             }
             let absent = observed.absent(&record.standbys).join(", ");
@@ -185,7 +185,7 @@ impl<'a> Run<'a> {
                 return Ok(observed);
             }
             self.report(format!("Waiting up to {} s for {absent}", STANDBY_AGENT_TIMEOUT.as_secs()));
-            if standby_wait.get_or_insert_with(|| Wait::new(STANDBY_AGENT_TIMEOUT)).again("").await.is_err() {
+            if standby_wait.get_or_insert_with(|| Wait::new(STANDBY_AGENT_TIMEOUT)).sleep_or_fail("").await.is_err() {
                 return Ok(observed);
             }
         }
@@ -198,7 +198,7 @@ impl<'a> Run<'a> {
         if let Some(leader) = before.member_if_down(&record.leader) {
             self.report(format!("Starting {}", leader.name));
             if let Err(error) = session.restart(leader, &restart).await {
-                return Err(reworded(session.explained(leader, error).await, |why| format!("{}: {why}", leader.name)));
+                return Err(reworded(session.with_start_failure(leader, error).await, |why| format!("{}: {why}", leader.name)));
             }
         }
         let observed = self.await_lock(before, record).await?;
@@ -236,14 +236,14 @@ impl<'a> Run<'a> {
             }
             observed.check_start(record)?;
             let mut reason = format!("{} has not taken the leader lock; `quoratectl why` shows the reason", record.leader);
-            if let Some(candidate) = observed.standby_leader_to_appoint(record) {
+            if let Some(candidate) = observed.standby_leader_without_lock(record) {
                 let body = json!({ "candidate": record.leader });
                 match self.session.send(candidate, Method::POST, "failover", Some(&body)).await {
                     Ok(_) => {}
                     Err(error) => reason = format!("{} has not become the standby leader: {error}", record.leader),
                 }
             }
-            wait.again(reason).await?;
+            wait.sleep_or_fail(reason).await?;
         }
     }
 
@@ -268,7 +268,7 @@ impl<'a> Run<'a> {
         loop {
             match self.observe().await.map_err(|error| error.message).and_then(|observed| condition(&observed).map(|()| observed)) {
                 Ok(observed) => return Ok(observed),
-                Err(reason) => wait.again(reason).await?,
+                Err(reason) => wait.sleep_or_fail(reason).await?,
             }
         }
     }

@@ -10,7 +10,7 @@ use super::commands::{
 };
 use super::render::output::Format;
 pub use super::syntax::usage::{missing_cluster, unreadable_file};
-use super::syntax::{Typed, definition, usage};
+use super::syntax::{Cli, definition, usage};
 pub use super::target::{Global, Role, Target};
 use crate::console::completions::{self, ForTheShell};
 use crate::console::failure::Failure;
@@ -76,8 +76,8 @@ impl Job {
 #[derive(Debug)]
 pub(crate) enum Request {
     Run { global: Global, is_strict: bool, job: Box<Job> },
-    ForTheShell(ForTheShell),
-    Answer(String),
+    ShellSupport(ForTheShell),
+    HelpOrVersion(String),
 }
 
 /// One command, ready to run.
@@ -144,8 +144,8 @@ impl Invocation {
     /// cannot represent, such as `check` or `--site`, is an error here; only the entry points of `quoratectl` accept it.
     pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Failure> {
         match Request::parse(arguments)? {
-            Request::Answer(text) => Ok(Parsed::Answer(text)),
-            Request::ForTheShell(wanted) => Ok(Parsed::ForTheShell(wanted)),
+            Request::HelpOrVersion(text) => Ok(Parsed::Answer(text)),
+            Request::ShellSupport(wanted) => Ok(Parsed::ForTheShell(wanted)),
             Request::Run { global, is_strict, job } => match *job {
                 Job::Command(command, extras) if extras == Extras::default() && !is_strict => {
                     Ok(Parsed::Run(Box::new(Self { global, command })))
@@ -168,9 +168,9 @@ impl Request {
         if arguments.len() == 1 {
             return Err(Failure::NothingAsked(definition.render_help().to_string()));
         }
-        match definition.try_get_matches_from(&arguments).and_then(|matches| Typed::read(&matches)) {
-            Ok(args) => args.meaning(&program),
-            Err(error) if usage::is_answer(&error) => Ok(Self::Answer(error.to_string())),
+        match definition.try_get_matches_from(&arguments).and_then(|matches| Cli::read(&matches)) {
+            Ok(args) => args.into_request(&program),
+            Err(error) if usage::is_help_or_version(&error) => Ok(Self::HelpOrVersion(error.to_string())),
             Err(error) => Err(usage::failure(&program, &arguments, &error)),
         }
     }
@@ -212,7 +212,7 @@ pub fn answer_to_a_variable(program: &str, variable: impl Fn(&str) -> Option<Str
     Some(shell.map_or_else(|| Ok(String::new()), |shell| tell_the_shell(ForTheShell::Completion { shell }, program)))
 }
 
-pub(super) mod meaning;
+pub(super) mod convert;
 #[cfg(feature = "raft")]
 mod raft;
 #[cfg(test)]

@@ -35,7 +35,7 @@ impl Comparison {
             check::statuses(&others, |url| get(agents, url))
         );
         let standbys = standbys_by_wal(view, &config_of(view), scope, &responses.reports());
-        let is_healthy = |status: Status<'_>| status.is_running() && status.illness().is_none_or(|(level, _)| level != "failed");
+        let is_healthy = |status: Status<'_>| status.is_running() && status.health_problem().is_none_or(|(level, _)| level != "failed");
         let holder_works = view
             .leader_name()
             .zip(holder_response.ok())

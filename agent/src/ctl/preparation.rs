@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs `request`, and prints progress while `member` prepares to stop. Returns the result, and whether any progress was printed.
-pub(super) async fn showing<T>(
+pub(super) async fn with_progress<T>(
     console: &mut Console,
     session: Session<'_>,
     member: Option<&Member>,

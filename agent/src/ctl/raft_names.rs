@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::context::Context;
 use super::raft_nodes::RaftNodes;
-use super::syntax::raft::TypedRaft;
+use super::syntax::raft::RaftArgs;
 use super::syntax::usage;
 use super::target::Target;
 use crate::config::LocalConfig;
@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A `raft` command in which at least one node is given by member name.
 #[derive(Debug)]
 pub(crate) struct ByName {
-    command: TypedRaft,
+    command: RaftArgs,
     /// The addresses in `quorate.raft_names`. Unlike the store, it covers witnesses, new members and members whose key has expired.
     configured: BTreeMap<String, String>,
 }
@@ -36,7 +36,7 @@ pub(crate) fn is_name(node: &str) -> bool {
 }
 
 impl ByName {
-    pub(crate) fn new(command: TypedRaft) -> Self {
+    pub(crate) fn new(command: RaftArgs) -> Self {
         Self { command, configured: BTreeMap::new() }
     }
 
@@ -46,7 +46,7 @@ impl ByName {
     }
 
     /// Returns the command with every member name replaced by its Raft address.
-    pub(crate) async fn resolve(mut self, context: &Context) -> Result<TypedRaft, Failure> {
+    pub(crate) async fn resolve(mut self, context: &Context) -> Result<RaftArgs, Failure> {
         for node in self.command.nodes_mut().into_iter().filter(|node| is_name(node)) {
             *node = match self.configured.get(node) {
                 Some(address) => address.clone(),

@@ -17,7 +17,7 @@ use crate::console::completions::{self, ForTheShell};
 /// Returns the clap definition for the program name `program`.
 pub(crate) fn definition(program: &str) -> clap::Command {
     let flush = format!("{program} flush [OPTIONS] CLUSTER_NAME [MEMBER_NAMES]... {{restart|switchover}}");
-    let tool = Typed::command().bin_name(program).display_name(program).version(completions::version(program));
+    let tool = Cli::command().bin_name(program).display_name(program).version(completions::version(program));
     with_greedy_options(tool).mut_subcommand("flush", |command| command.override_usage(flush))
 }
 
@@ -38,7 +38,7 @@ fn with_greedy_options(command: clap::Command) -> clap::Command {
     disable_help_subcommand = true,
     subcommand_required = true
 )]
-pub(crate) struct Typed {
+pub(crate) struct Cli {
     /// Configuration file, or directory of them
     // An empty variable must pass the parser: it counts as unset.
     #[arg(
@@ -60,10 +60,10 @@ pub(crate) struct Typed {
     #[arg(long, global = true)]
     pub(crate) strict: bool,
     #[command(subcommand)]
-    pub(crate) command: TypedCommand,
+    pub(crate) command: TopLevelCommand,
 }
 
-impl Typed {
+impl Cli {
     /// Reads the parsed arguments. An empty environment variable counts as unset. An empty option does not; otherwise a script that
     /// passes an unset shell variable would operate on the cluster in the default file.
     pub(crate) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
@@ -78,7 +78,7 @@ impl Typed {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum TypedCommand {
+pub(crate) enum TopLevelCommand {
     #[command(flatten)]
     OnClusters(Box<OnClusters>),
     #[command(flatten)]
@@ -88,62 +88,62 @@ pub(crate) enum TypedCommand {
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnClusters {
     /// Take a backup on the primary now, list the backups, or expire them
-    Backup(operation::TypedBackup),
+    Backup(operation::BackupArgs),
     /// Check that a failover would work; exit with 0 if sound, 1 on warnings, 2 on critical findings
-    Check(TypedCheck),
+    Check(CheckArgs),
     /// Demote cluster to a standby cluster
-    DemoteCluster(TypedDemoteCluster),
+    DemoteCluster(DemoteClusterArgs),
     /// Generate a dsn for the provided member, defaults to a dsn of the leader
-    Dsn(TypedDsn),
+    Dsn(DsnArgs),
     /// Edit cluster configuration
-    EditConfig(TypedEditConfig),
+    EditConfig(EditConfigArgs),
     /// Failover to a replica
-    Failover(TypedFailover),
+    Failover(FailoverArgs),
     /// Discard scheduled events
-    Flush(TypedFlush),
+    Flush(FlushArgs),
     /// Show the history of failovers/switchovers
-    History(TypedHistory),
+    History(HistoryArgs),
     /// List the members of clusters
-    List(TypedList),
+    List(ListArgs),
     /// Disable auto failover
-    Pause(TypedPause),
+    Pause(PauseArgs),
     /// Promote cluster, make it run standalone
-    PromoteCluster(TypedPromoteCluster),
+    PromoteCluster(PromoteClusterArgs),
     /// Query a PostgreSQL member
-    Query(TypedQuery),
+    Query(QueryArgs),
     /// Inspect and manage the nodes of the embedded Raft store
     #[cfg(feature = "raft")]
-    Raft(raft::TypedRaft),
+    Raft(raft::RaftArgs),
     /// Reinitialize cluster member
-    Reinit(TypedReinit),
+    Reinit(ReinitArgs),
     /// Reload cluster member configuration
-    Reload(TypedReload),
+    Reload(ReloadArgs),
     /// Remove cluster from DCS
-    Remove(TypedRemove),
+    Remove(RemoveArgs),
     /// Restart cluster member
-    Restart(TypedRestart),
+    Restart(RestartArgs),
     /// Restore the cluster to a point in time, beside its current data
-    Restore(operation::TypedRestore),
+    Restore(operation::RestoreArgs),
     /// Resume auto failover
-    Resume(TypedPause),
+    Resume(PauseArgs),
     /// Show cluster configuration
     ShowConfig(OptionalCluster),
     /// Start a stopped cluster, with the same primary
-    Start(TypedWholeCluster),
+    Start(WholeClusterArgs),
     /// Stop PostgreSQL on all members, without a failover
-    Stop(TypedWholeCluster),
+    Stop(WholeClusterArgs),
     /// Switchover to a replica
-    Switchover(TypedSwitchover),
+    Switchover(SwitchoverArgs),
     /// Print the members of clusters as a tree
-    Topology(TypedTopology),
+    Topology(TopologyArgs),
     /// Replace running agents by their installed binary, without restarting PostgreSQL
-    UpgradeAgent(TypedUpgradeAgent),
+    UpgradeAgent(UpgradeAgentArgs),
     /// Upgrade the cluster to a new major version of PostgreSQL
-    UpgradePostgres(operation::TypedUpgradePostgres),
+    UpgradePostgres(operation::UpgradePostgresArgs),
     /// Output version of quoratectl, or of the agents of a cluster
-    Version(TypedVersion),
+    Version(VersionArgs),
     /// Show the decisions that members made, and their reasons
-    Why(TypedWhy),
+    Why(WhyArgs),
 }
 
 #[derive(Debug, Args)]
@@ -172,7 +172,7 @@ pub(crate) struct Group {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum TypedFormat {
+pub(crate) enum FormatArg {
     Pretty,
     Tsv,
     Json,
@@ -184,7 +184,7 @@ pub(crate) enum TypedFormat {
 pub(crate) struct OutputFormat {
     /// Output format
     #[arg(short, long, value_enum, default_value = "pretty")]
-    pub(crate) format: TypedFormat,
+    pub(crate) format: FormatArg,
 }
 
 #[derive(Debug, Args)]
@@ -205,7 +205,7 @@ pub(crate) struct Force {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedList {
+pub(crate) struct ListArgs {
     /// The clusters; the configured scope by default
     #[arg(value_name = "CLUSTER_NAMES")]
     pub(crate) clusters: Vec<String>,
@@ -227,7 +227,7 @@ pub(crate) struct TypedList {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedTopology {
+pub(crate) struct TopologyArgs {
     /// The clusters; the configured scope by default
     #[arg(value_name = "CLUSTER_NAMES")]
     pub(crate) clusters: Vec<String>,
@@ -238,7 +238,7 @@ pub(crate) struct TypedTopology {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedSwitchover {
+pub(crate) struct SwitchoverArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// The name of the current leader
@@ -258,7 +258,7 @@ pub(crate) struct TypedSwitchover {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedFailover {
+pub(crate) struct FailoverArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// The name of the candidate
@@ -272,7 +272,7 @@ pub(crate) struct TypedFailover {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedRestart {
+pub(crate) struct RestartArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     /// The members; all by default
@@ -304,7 +304,7 @@ pub(crate) struct TypedRestart {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedReload {
+pub(crate) struct ReloadArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     /// The members; all by default
@@ -321,7 +321,7 @@ pub(crate) struct TypedReload {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedReinit {
+pub(crate) struct ReinitArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     /// The members
@@ -338,7 +338,7 @@ pub(crate) struct TypedReinit {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedPause {
+pub(crate) struct PauseArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// Wait until all members have applied the change
@@ -347,7 +347,7 @@ pub(crate) struct TypedPause {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedDemoteCluster {
+pub(crate) struct DemoteClusterArgs {
     /// The cluster; the configured scope by default
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: Option<String>,
@@ -368,7 +368,7 @@ pub(crate) struct TypedDemoteCluster {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedPromoteCluster {
+pub(crate) struct PromoteClusterArgs {
     /// The cluster; the configured scope by default
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: Option<String>,
@@ -377,7 +377,7 @@ pub(crate) struct TypedPromoteCluster {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedHistory {
+pub(crate) struct HistoryArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     #[command(flatten)]
@@ -385,7 +385,7 @@ pub(crate) struct TypedHistory {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedEditConfig {
+pub(crate) struct EditConfigArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// Do not show changes
@@ -411,7 +411,7 @@ pub(crate) struct TypedEditConfig {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedVersion {
+pub(crate) struct VersionArgs {
     /// The cluster whose agents are queried
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: Option<String>,
@@ -423,7 +423,7 @@ pub(crate) struct TypedVersion {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedFlush {
+pub(crate) struct FlushArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     /// Member names, followed by what to discard: restart or switchover
@@ -437,7 +437,7 @@ pub(crate) struct TypedFlush {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedRemove {
+pub(crate) struct RemoveArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     #[command(flatten)]
@@ -445,7 +445,7 @@ pub(crate) struct TypedRemove {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedDsn {
+pub(crate) struct DsnArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// Give a dsn of any member with this role
@@ -457,7 +457,7 @@ pub(crate) struct TypedDsn {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedQuery {
+pub(crate) struct QueryArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// Output format (pretty, tsv, json, yaml)
@@ -492,7 +492,7 @@ pub(crate) struct TypedQuery {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedWhy {
+pub(crate) struct WhyArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// Show only entries since this time: a timestamp in unambiguous format (e.g. ISO 8601), or a duration (e.g. 10min)
@@ -509,7 +509,7 @@ pub(crate) struct TypedWhy {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedCheck {
+pub(crate) struct CheckArgs {
     #[command(flatten)]
     pub(crate) cluster: OptionalCluster,
     /// Output format
@@ -518,7 +518,7 @@ pub(crate) struct TypedCheck {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedWholeCluster {
+pub(crate) struct WholeClusterArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     #[command(flatten)]
@@ -526,7 +526,7 @@ pub(crate) struct TypedWholeCluster {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedUpgradeAgent {
+pub(crate) struct UpgradeAgentArgs {
     #[command(flatten)]
     pub(crate) cluster: RequiredCluster,
     /// The members; all by default

@@ -91,7 +91,7 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     /// Returns the standard output, followed by the standard error and the exit status.
-    pub(crate) fn whole(&self) -> String {
+    pub(crate) fn transcript(&self) -> String {
         let report = self.failure.as_ref().and_then(Failure::report).unwrap_or_default();
         let status = self.failure.as_ref().map_or(0, Failure::exit_status);
         format!("{}\n--- stderr\n{report}--- exit {status}\n", self.printed)
@@ -138,7 +138,7 @@ impl Tool {
     }
 
     /// Sets the program name.
-    pub(crate) fn called(mut self, name: &'static str) -> Self {
+    pub(crate) fn with_program_name(mut self, name: &'static str) -> Self {
         self.name = name;
         self
     }
@@ -157,7 +157,7 @@ impl Tool {
     }
 
     /// Simulates a concurrent change of a key before the next answer.
-    pub(crate) fn meanwhile(mut self, key: &str, value: &str) -> Self {
+    pub(crate) fn with_concurrent_write(mut self, key: &str, value: &str) -> Self {
         self.answers.push(Step::Put(Arc::clone(&self.server), key.to_owned(), value.to_owned()));
         self
     }
@@ -218,8 +218,8 @@ impl Tool {
         let line = std::iter::once(&self.name).chain(arguments).map(OsString::from);
         let (is_strict, job) = match Request::parse(line) {
             Ok(Request::Run { is_strict, job, .. }) => (is_strict, *job),
-            Ok(Request::ForTheShell(wanted)) => panic!("{wanted:?} is not a cluster command"),
-            Ok(Request::Answer(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
+            Ok(Request::ShellSupport(wanted)) => panic!("{wanted:?} is not a cluster command"),
+            Ok(Request::HelpOrVersion(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
             Err(failure) => return Outcome { printed: String::new(), failure: Some(failure), requests: Vec::new() },
         };
         let printed = Captured::default();
@@ -249,12 +249,12 @@ impl Tool {
     }
 
     /// Returns a dump of all entries in the store.
-    pub(crate) fn everything_stored(&self) -> String {
+    pub(crate) fn dump_store(&self) -> String {
         format!("{:?}", self.server.entries())
     }
 
     /// Returns the cluster's stored values, with keys relative to its path.
-    pub(crate) fn everything_about_the_cluster(&self) -> BTreeMap<String, String> {
+    pub(crate) fn cluster_entries(&self) -> BTreeMap<String, String> {
         let text = |value: Vec<u8>| String::from_utf8(value).expect("values are text");
         let entries = self.server.entries().into_iter();
         entries.filter_map(|entry| Some((entry.key.strip_prefix("/service/demo/")?.to_owned(), text(entry.value)))).collect()
@@ -262,7 +262,7 @@ impl Tool {
 
     /// Returns the value of `key`, which is relative to the cluster's path.
     pub(crate) fn stored(&self, key: &str) -> Option<String> {
-        self.everything_about_the_cluster().remove(key)
+        self.cluster_entries().remove(key)
     }
 
     /// Simulates a concurrent change of a key after a delay.

@@ -61,8 +61,8 @@ fn report(failure: &Failure) -> u8 {
 /// Parses the command line of this process, runs it, and returns the exit status.
 fn parse_and_run(registry: &Registry, program: &str) -> Result<u8, Failure> {
     match Request::parse(env::args_os())? {
-        Request::Answer(text) => print(&text),
-        Request::ForTheShell(wanted) => print(&arguments::tell_the_shell(wanted, program)?),
+        Request::HelpOrVersion(text) => print(&text),
+        Request::ShellSupport(wanted) => print(&arguments::tell_the_shell(wanted, program)?),
         // A check that cannot run exits with the critical status, so that monitoring does not mistake it for a warning.
         Request::Run { global, is_strict, job } if matches!(*job, Job::Check(_)) => {
             Ok(run_blocking(registry, global, is_strict, *job).unwrap_or_else(|failure| report(&failure).max(check::CRITICAL)))
@@ -149,13 +149,13 @@ async fn with_expiry_hint(message: String, config: &LocalConfig) -> String {
     let own = Files::of_client(config).read().await;
     let expired = own.iter().filter_map(|certificate| certificate.expiry(now)).filter(|expiry| expiry.has_expired);
     let mut causes: Vec<String> = expired.map(|expiry| expiry.text).collect();
-    if causes.is_empty() && certificates::is_about_expiry(&message) {
+    if causes.is_empty() && certificates::is_expiry_error(&message) {
         causes.push("the certificate of a server has expired".to_owned());
     }
     if causes.is_empty() {
         return message;
     }
-    format!("{message}\n\nhint: {}; {}", causes.join("; "), certificates::renewal(Settings::of(config).scope.as_deref()))
+    format!("{message}\n\nhint: {}; {}", causes.join("; "), certificates::renewal_instructions(Settings::of(config).scope.as_deref()))
 }
 
 async fn run_with(config: &LocalConfig, global: &Global, is_strict: bool, job: Job) -> Result<u8, Failure> {

@@ -38,7 +38,7 @@ pub(crate) async fn scheduled(
     let text = with_offset(context, async { Ok(view.clone()) }, text).await?;
     let at = context.time.scheduled(&text)?;
     if let Some(at) = at {
-        context.console.remark(&format!("The time of the {action} is {}", context.time.describe(at.instant())));
+        context.console.note_on_stderr(&format!("The time of the {action} is {}", context.time.describe(at.instant())));
     }
     Ok(at)
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A router's request.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(crate) struct Call {
+pub(crate) struct RouterRequest {
     /// The router's name, which stays the same across its restarts.
     pub(crate) name: String,
     /// The previous response. The agent responds when its state differs from this one, or after a heartbeat interval.

@@ -114,7 +114,7 @@ impl<'a> Status<'a> {
     }
 
     /// Returns the health status and its evidence, or `None` if the member is healthy.
-    pub(crate) fn illness(self) -> Option<(&'a str, String)> {
+    pub(crate) fn health_problem(self) -> Option<(&'a str, String)> {
         let health = &self.0["quorate"]["health"];
         let evidence: Vec<&str> = health["evidence"].as_array()?.iter().filter_map(Value::as_str).collect();
         Some((health["status"].as_str().filter(|level| *level != "healthy")?, evidence.join("; ")))

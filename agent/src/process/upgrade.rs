@@ -93,7 +93,7 @@ impl Upgrader {
     }
 
     /// Records that a reload has applied [`STORE`] or [`LISTEN`] from `local`.
-    pub(crate) fn applied(&self, key: &str, local: &LocalConfig) {
+    pub(crate) fn record_reload(&self, key: &str, local: &LocalConfig) {
         self.identity.send_modify(|known| known.iter_mut().for_each(|known| known.extend(identity(local).remove_entry(key))));
     }
 

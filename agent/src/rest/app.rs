@@ -22,13 +22,13 @@ use crate::format::cluster_json::Modes;
 
 /// State derived from the settings. A reload replaces it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Live {
+pub(super) struct LiveSettings {
     pub(super) access: Access,
     pub(super) decoration: Decoration,
     pub(super) timeouts: RestTimeouts,
 }
 
-impl Live {
+impl LiveSettings {
     /// Builds the state from `settings`, resolving host names.
     pub(super) async fn new(settings: &RestApiSettings, timeouts: RestTimeouts) -> Self {
         Self { access: Access::new(settings).await, decoration: Decoration::new(settings), timeouts }
@@ -44,21 +44,21 @@ pub(super) struct App {
     pub(super) raft: Option<RaftNode>,
     pub(super) host: Option<Host>,
     pub(super) budget: Budget,
-    live: RwLock<Arc<Live>>,
+    live: RwLock<Arc<LiveSettings>>,
 }
 
 impl App {
-    pub(super) fn new(handle: EngineHandle, peers: Arc<dyn Peers>, raft: Option<RaftNode>, host: Option<Host>, live: Live) -> Self {
+    pub(super) fn new(handle: EngineHandle, peers: Arc<dyn Peers>, raft: Option<RaftNode>, host: Option<Host>, live: LiveSettings) -> Self {
         let cache = Cache::new(handle.clone());
         let cache = if host.is_some() { cache.with_start_time() } else { cache };
         Self { handle, peers, cache, raft, host, budget: Budget::new(), live: RwLock::new(Arc::new(live)) }
     }
 
-    pub(super) fn live(&self) -> Arc<Live> {
+    pub(super) fn live(&self) -> Arc<LiveSettings> {
         Arc::clone(&self.live.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(super) fn set_live(&self, live: Live) {
+    pub(super) fn set_live(&self, live: LiveSettings) {
         *self.live.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(live);
     }
 

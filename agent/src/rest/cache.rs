@@ -30,7 +30,7 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long other requests wait for a report, including the retry. Peers time out after two seconds.
-pub(super) const STATUS_LIMIT: Duration = Duration::from_millis(1800);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_millis(1800);
 
 /// The delay before retrying a failed query.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ impl Cache {
     /// Returns the current status, based on a report that is as fresh as `wanted`.
     pub async fn status(&self, wanted: Report) -> Arc<Status> {
         let requested_at = self.handle.clock().now();
-        let deadline = Deadline::after(if wanted == Report::Recent { HEALTH_TIMEOUT } else { STATUS_LIMIT });
+        let deadline = Deadline::after(if wanted == Report::Recent { HEALTH_TIMEOUT } else { STATUS_TIMEOUT });
         let last = self.last.read().unwrap_or_else(PoisonError::into_inner).clone();
         let report = if self.can_query() && wanted != Report::None {
             // A report from before a restart or a promotion would show the former role.

@@ -55,7 +55,7 @@ fn add_check_metrics(page: &mut Page, report: Option<&Report>) {
 fn add_certificate_metrics(page: &mut Page, certificates: &[Certificate]) {
     let readable = certificates.iter().filter_map(|certificate| {
         let labels = format!(",file=\"{}\"", escaped(&certificate.path.to_string_lossy()));
-        Some((labels, certificate.first_to_end()?))
+        Some((labels, certificate.earliest_validity()?))
     });
     page.head("gauge", "quorate_certificate_expiry_timestamp_seconds", "Epoch seconds when the certificate in this file expires.");
     for (labels, validity) in readable.clone() {

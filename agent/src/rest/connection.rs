@@ -25,7 +25,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::app::App;
 use super::auth::Caller;
-use super::room::{Room, Seat};
+use super::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use super::{routes, socket};
 use crate::client::peers::STARTING;
 use crate::config::RestTimeouts;
@@ -37,12 +37,12 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub(super) struct Acceptor {
     tls: Arc<RwLock<Option<Arc<rustls::ServerConfig>>>>,
     timeouts: Arc<RwLock<RestTimeouts>>,
-    limiter: Arc<Room>,
+    limiter: Arc<ConnectionLimiter>,
 }
 
 impl Acceptor {
     pub(super) fn new(tls: Option<Arc<rustls::ServerConfig>>, timeouts: RestTimeouts) -> Self {
-        Self { tls: Arc::new(RwLock::new(tls)), timeouts: Arc::new(RwLock::new(timeouts)), limiter: Room::new() }
+        Self { tls: Arc::new(RwLock::new(tls)), timeouts: Arc::new(RwLock::new(timeouts)), limiter: ConnectionLimiter::new() }
     }
 
     /// Returns the current TLS configuration.
@@ -96,7 +96,7 @@ impl Accept<TcpStream, Connection> for Acceptor {
         let (tls, limit) = (self.tls(), self.timeouts().handshake);
         let limiter = Arc::clone(&self.limiter);
         Box::pin(async move {
-            let slot = limiter.enter().await.ok_or_else(|| io::Error::other("too many connections"))?;
+            let slot = limiter.acquire().await.ok_or_else(|| io::Error::other("too many connections"))?;
             connection.slot = Some(Arc::clone(&slot));
             socket::prepare(&stream)?;
             let stream = Evictable { stream, slot };
@@ -122,7 +122,7 @@ pub(super) struct Connection {
     /// `None` while the agent waits for a Raft majority.
     app: Option<Arc<App>>,
     caller: Caller,
-    slot: Option<Arc<Seat>>,
+    slot: Option<Arc<ConnectionSlot>>,
 }
 
 impl Connection {
@@ -146,7 +146,7 @@ impl tower::Service<Request<Incoming>> for Connection {
         slot.iter().for_each(|slot| slot.set_idle(false));
         Box::pin(async move {
             let response = match app {
-                Some(app) => routes::answer(&app, caller, request).await,
+                Some(app) => routes::handle_request(&app, caller, request).await,
                 None => startup_response(request.uri().path()),
             };
             slot.iter().for_each(|slot| slot.set_idle(true));
@@ -170,7 +170,7 @@ pub(super) enum Transport {
 /// A socket that fails when its connection is evicted, in the TLS handshake or later.
 pub(super) struct Evictable {
     stream: TcpStream,
-    slot: Arc<Seat>,
+    slot: Arc<ConnectionSlot>,
 }
 
 impl Evictable {

@@ -16,7 +16,7 @@ use crate::config::AgentSettings;
 use crate::process::upgrade::Upgrader;
 
 /// The maximum timeout of a request to another agent. Some callers set a shorter one.
-pub(super) const REQUEST: Duration = Duration::from_secs(5);
+pub(super) const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Host {
@@ -71,6 +71,6 @@ impl Host {
 
     /// Fetches `url` from another agent.
     pub(super) async fn get(&self, url: String) -> Reply {
-        self.peers.request(Method::GET, &url, REQUEST).await
+        self.peers.request(Method::GET, &url, PEER_REQUEST_TIMEOUT).await
     }
 }

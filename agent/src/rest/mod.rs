@@ -16,6 +16,7 @@ pub mod body;
 pub mod cache;
 mod check_metrics;
 mod connection;
+mod connection_limit;
 pub mod dto;
 pub mod health;
 mod health_metrics;
@@ -25,7 +26,6 @@ pub mod query;
 #[cfg(feature = "raft")]
 mod raft_metrics;
 pub mod reply;
-mod room;
 mod routes;
 mod server;
 mod socket;

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
-use super::app::{App, Live};
+use super::app::{App, LiveSettings};
 use super::connection::{Acceptor, Connection, HeadTimer};
 use super::host::Host;
 use super::{socket, tls};
@@ -80,9 +80,9 @@ pub(crate) async fn serve_for(
     peers: Arc<dyn Peers>,
     raft: Option<RaftNode>,
 ) -> Result<RestServer, RestError> {
-    let watched = tls::Watched::new(settings).await;
+    let watched = tls::WatchedFiles::new(settings).await;
     let acceptor = Acceptor::new(tls::config(settings).await?, timeouts);
-    let app = Arc::new(App::new(handle, peers, raft, host, Live::new(settings, timeouts).await));
+    let app = Arc::new(App::new(handle, peers, raft, host, LiveSettings::new(settings, timeouts).await));
     let listener = Listener::start(settings, &acceptor, &app).await?;
     let certificates = tls::watch(watched, acceptor.clone(), PERIOD);
     Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listener, certificates }) })
@@ -164,7 +164,7 @@ impl RestServer {
     /// Like [`RestServer::reload`], with new timeouts.
     pub(crate) async fn reload_with(&self, settings: &RestApiSettings, timeouts: RestTimeouts) -> Result<(), RestError> {
         let mut running = self.running.lock().await;
-        let watched = tls::Watched::new(settings).await;
+        let watched = tls::WatchedFiles::new(settings).await;
         let tls = tls::config(settings).await?;
         if settings.listen != running.settings.listen {
             running.move_to(settings, &self.acceptor, &self.app).await?;
@@ -172,7 +172,7 @@ impl RestServer {
         running.stop_watching();
         self.acceptor.set_tls(tls);
         self.acceptor.set_timeouts(timeouts);
-        self.app.set_live(Live::new(settings, timeouts).await);
+        self.app.set_live(LiveSettings::new(settings, timeouts).await);
         running.certificates = tls::watch(watched, self.acceptor.clone(), PERIOD);
         running.settings = settings.clone();
         Ok(())

@@ -37,24 +37,24 @@ async fn read(tls: ServerTls) -> Result<Arc<rustls::ServerConfig>, TlsError> {
 
 /// Checks the files every `period` and serves renewed certificates. `watched` must be created before the current certificates are loaded,
 /// so that no change is missed.
-pub(super) fn watch(watched: Option<Watched>, acceptor: Acceptor, period: Duration) -> Option<JoinHandle<()>> {
+pub(super) fn watch(watched: Option<WatchedFiles>, acceptor: Acceptor, period: Duration) -> Option<JoinHandle<()>> {
     let mut watched = watched?;
     Some(tokio::spawn(async move {
         loop {
             tokio::time::sleep(period).await;
-            watched.look(&acceptor).await;
+            watched.reload_if_changed(&acceptor).await;
         }
     }))
 }
 
 /// The state of the certificate files at the last check.
-pub(super) struct Watched {
+pub(super) struct WatchedFiles {
     tls: ServerTls,
     files: Vec<PathBuf>,
     changes: Changes,
 }
 
-impl Watched {
+impl WatchedFiles {
     /// Records the current state of the files. Returns `None` for plain HTTP.
     pub(super) async fn new(settings: &RestApiSettings) -> Option<Self> {
         let tls = server_tls(settings)?;
@@ -64,7 +64,7 @@ impl Watched {
     }
 
     /// Reloads the files if they changed, and returns whether they did. If they are unusable, the previous certificates stay active.
-    pub(super) async fn look(&mut self, acceptor: &Acceptor) -> bool {
+    pub(super) async fn reload_if_changed(&mut self, acceptor: &Acceptor) -> bool {
         if !self.changes.check(self.files.clone()).await {
             return false;
         }

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::route::{Drain, Heard, Reports, Request};
+use super::route::{AgentStatus, Drain, Reports, Request};
 use crate::client::http::{endpoint_url, explain};
-use crate::format::router_json::{Call, Reads, Report, State};
+use crate::format::router_json::{Reads, Report, RouterRequest, State};
 
 /// The timeout of a request, in addition to the time for which the agent holds a long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ impl Agents {
         self.links.retain(|member, link| urls.get(member) == Some(&link.url));
         self.reports.send_if_modified(|reports| {
             reports.retain(|member, _| self.links.contains_key(member));
-            urls.keys().for_each(|member| _ = reports.entry((*member).clone()).or_insert(Heard::NotYet));
+            urls.keys().for_each(|member| _ = reports.entry((*member).clone()).or_insert(AgentStatus::Pending));
             false
         });
         for (member, url) in urls {
@@ -91,7 +91,7 @@ impl Agents {
 
     /// Unregisters, so that no agent waits for this router.
     pub(super) async fn leave(self) {
-        let call = Call { name: self.caller.name.clone(), leaving: true, ..Call::default() };
+        let call = RouterRequest { name: self.caller.name.clone(), leaving: true, ..RouterRequest::default() };
         let urls: Vec<String> = self.links.into_values().map(|link| link.url.clone()).collect();
         // An agent that misses this request drops the registration after a few seconds.
         join_all(urls.iter().map(|url| self.caller.post(url, &call, RETRY_INTERVAL))).await;
@@ -120,7 +120,7 @@ impl Caller {
         let mut lost_at: Option<Instant> = None;
         loop {
             let (name, state) = (self.name.clone(), states.borrow_and_update().clone());
-            let call = Call { name, seen, drained: *drained.borrow_and_update(), leaving: false, reads: self.reads, state };
+            let call = RouterRequest { name, seen, drained: *drained.borrow_and_update(), leaving: false, reads: self.reads, state };
             let response = tokio::select! {
                 response = self.post(&url, &call, if seen.is_some() { HEARTBEAT + REQUEST_TIMEOUT } else { REQUEST_TIMEOUT }) => response,
                 Ok(()) = drained.changed() => continue,
@@ -128,11 +128,12 @@ impl Caller {
             };
             let is_unavailable = matches!(response, Err(Failure::Unreachable(_) | Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)));
             lost_at = lost_at.or(seen.map(|_| Instant::now())).filter(|_| is_unavailable);
-            let without_report = if lost_at.is_some_and(|at| at.elapsed() >= RESTART_GRACE) { Heard::Silence } else { Heard::Nothing };
+            let without_report =
+                if lost_at.is_some_and(|at| at.elapsed() >= RESTART_GRACE) { AgentStatus::Unresponsive } else { AgentStatus::NoReport };
             seen = response.as_ref().ok().copied();
             let status = seen.map_or(without_report, |Report { serving, hold, readable, hung }| {
                 let until = |millis: u32| Instant::now() + Duration::from_millis(millis.into()).min(MAX_HOLD);
-                Heard::Report {
+                AgentStatus::Report {
                     serving,
                     readable,
                     hung,
@@ -151,7 +152,7 @@ impl Caller {
         }
     }
 
-    async fn post(&self, url: &str, call: &Call, timeout: Duration) -> Result<Report, Failure> {
+    async fn post(&self, url: &str, call: &RouterRequest, timeout: Duration) -> Result<Report, Failure> {
         let unreachable = |error| Failure::Unreachable(explain(error));
         let response = self.client.post(url).json(call).timeout(timeout).send().await.map_err(unreachable)?;
         if response.status() != StatusCode::OK || response.content_length().is_none_or(|length| length > MAX_RESPONSE) {

@@ -34,7 +34,7 @@ use self::agents::Agents;
 use self::files::{FileError, Files};
 use self::pooler::Pooler;
 use self::process::Pass;
-use self::route::{Address, Heard, Routing};
+use self::route::{Address, AgentStatus, Routing};
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::config::{ConfigError, KeyError, LocalConfig, stores};
 use crate::format::router_json::Reads;
@@ -94,7 +94,7 @@ impl Router {
         };
         let mut pooler = Pooler::new(settings, files).await?;
         if let Some(former) = former {
-            pooler.succeed(&former.pooler);
+            pooler.inherit_state(&former.pooler);
         }
         let routing = former.map_or_else(|| Routing::at_start(pooler.is_paused(), Instant::now()), |former| former.routing.clone());
         let (loaded, views) = watch::channel(former.map(|former| Arc::clone(&former.views.borrow())).unwrap_or_default());
@@ -134,7 +134,7 @@ impl Router {
                 Ok(()) = self.views.changed() => {}
                 Ok(()) = reports.changed() => {
                     // If a member other than the known leader reports a primary, the view is stale.
-                    let serves = |status: &Heard| matches!(status, Heard::Report { serving: true, .. });
+                    let serves = |status: &AgentStatus| matches!(status, AgentStatus::Report { serving: true, .. });
                     if reports.borrow().iter().any(|(member, status)| serves(status) && view.leader_name() != Some(member)) {
                         self.store.dcs.wake();
                     }

@@ -52,8 +52,8 @@ impl Pooler {
     }
 
     /// Takes over the state that `former` has kept for the same PgBouncer processes.
-    pub(super) fn succeed(&mut self, former: &Self) {
-        self.processes.iter_mut().zip(&former.processes).for_each(|(process, former)| process.succeed(former));
+    pub(super) fn inherit_state(&mut self, former: &Self) {
+        self.processes.iter_mut().zip(&former.processes).for_each(|(process, former)| process.inherit_state(former));
     }
 
     /// Whether the router has paused any database.
@@ -85,7 +85,7 @@ impl Pooler {
             self.trial = Trial::Rejected;
             return Box::pin(self.reconcile(routing)).await;
         }
-        let is_drained = |drain: &&Drain| self.processes.iter().all(|process| wanted.is_drained(&process.seen, &drain.address));
+        let is_drained = |drain: &&Drain| self.processes.iter().all(|process| wanted.is_drained(&process.observed, &drain.address));
         let (drained, busy): (Vec<_>, Vec<_>) = routing.drains.iter().filter(|_| !passes.contains(&Pass::Failed)).partition(is_drained);
         let is_ignored = self.processes.iter().any(|process| process.ignored().contains(wanted.marker));
         let is_loaded = !is_ignored && routing.route.is_some() && self.is_connected();
@@ -155,7 +155,8 @@ impl Pooler {
             let retry = setup.get("server_login_retry").parse::<f64>().unwrap_or_default();
             state.login_retry_seconds = state.login_retry_seconds.max(retry.ceil() as u64);
             let mut routes = BTreeSet::new();
-            for (entry, pool) in wanted.entries.by_name.values().filter_map(|entry| Some((entry, process.seen.pools.get(&entry.name)?))) {
+            for (entry, pool) in wanted.entries.by_name.values().filter_map(|entry| Some((entry, process.observed.pools.get(&entry.name)?)))
+            {
                 routes.extend(pool.address.as_ref().map(|address| (entry.read_only, address)));
                 if pool.mode == "session" || (pool.mode.is_empty() && setup.get("pool_mode") == "session") {
                     in_session_mode.insert(&entry.name);

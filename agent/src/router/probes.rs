@@ -50,7 +50,7 @@ async fn probe(peer: SocketAddr, limit: Duration) -> Liveness {
     match timeout(limit, pipeline::is_ready(peer)).await.map(|outcome| outcome.map_err(|error| error.kind())) {
         Ok(Ok(true)) => Liveness::Accepting,
         Ok(Ok(false) | Err(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof)) => Liveness::Stopped,
-        Ok(Err(_)) | Err(_) => Liveness::Silent,
+        Ok(Err(_)) | Err(_) => Liveness::Unresponsive,
     }
 }
 

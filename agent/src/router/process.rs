@@ -61,7 +61,7 @@ pub(super) struct Process {
     /// The number of processes that listen on this PgBouncer's port with `so_reuseport`.
     pub(super) listeners: usize,
     /// The last observation; empty if the console failed.
-    pub(super) seen: Observed,
+    pub(super) observed: Observed,
     /// The problems of the last pass.
     pub(super) problems: Vec<String>,
 }
@@ -83,13 +83,13 @@ impl Process {
             next_certificate_check: Deadline::after(Duration::ZERO),
             session_count: 0,
             listeners: 0,
-            seen: Observed::default(),
+            observed: Observed::default(),
             problems: Vec::new(),
         })
     }
 
     /// Takes over the state of the certificate watch from `former`.
-    pub(super) fn succeed(&mut self, former: &Self) {
+    pub(super) fn inherit_state(&mut self, former: &Self) {
         self.certificates = former.certificates.clone();
         self.progress.has_new_certificates = former.progress.has_new_certificates;
     }
@@ -118,7 +118,7 @@ impl Process {
         self.problems.clear();
         self.drive(wanted, is_trial).await.unwrap_or_else(|error| {
             self.problems.push(error.to_string());
-            self.seen = Observed::default();
+            self.observed = Observed::default();
             if self.has_connected && matches!(error, ConsoleError::Down(_)) { Pass::Settled } else { Pass::Failed }
         })
     }
@@ -155,7 +155,7 @@ impl Process {
             if is_trial && self.progress.ignored.contains(wanted.marker) {
                 break Pass::Rejected;
             }
-            match steps::next(wanted, &self.seen, &self.pauses, &self.progress) {
+            match steps::next(wanted, &self.observed, &self.pauses, &self.progress) {
                 Step::Pause { names, abandon } => self.pause(&mut console, wanted, names, &abandon).await?,
                 Step::MarkMoved(names) => {
                     self.pauses.moved.extend(names);
@@ -206,7 +206,7 @@ impl Process {
         (seen.probes, self.may_be_stranded) = (self.prober.results(&peers), seen.servers.iter().any(|server| server.is_obsolete));
         let outdated = wanted.outdated(&seen);
         self.progress.ignored = if has_reloaded { outdated } else { &outdated & &self.progress.ignored };
-        self.seen = seen;
+        self.observed = seen;
         Ok(())
     }
 
@@ -246,12 +246,13 @@ impl Process {
         mut names: BTreeSet<String>,
         abandon: &BTreeSet<String>,
     ) -> Result<(), ConsoleError> {
-        let login_deadline = Deadline::after(match wanted.routing.drains.iter().map(|drain| Deadline::at(drain.by).remaining()).max() {
-            _ if self.is_paused() || !abandon.is_empty() => LOGIN_WAIT_WHILE_HELD,
-            // Half of the drain's time is left for transactions.
-            Some(left) => (left / 2).clamp(LOGIN_WAIT_WHILE_HELD, LOGIN_WAIT_IN_DRAIN),
-            None => LOGIN_WAIT,
-        });
+        let login_deadline =
+            Deadline::after(match wanted.routing.drains.iter().map(|drain| Deadline::at(drain.deadline).remaining()).max() {
+                _ if self.is_paused() || !abandon.is_empty() => LOGIN_WAIT_WHILE_HELD,
+                // Half of the drain's time is left for transactions.
+                Some(left) => (left / 2).clamp(LOGIN_WAIT_WHILE_HELD, LOGIN_WAIT_IN_DRAIN),
+                None => LOGIN_WAIT,
+            });
         // The operator's pause must not be recorded as the router's.
         if names.contains(Database::ANY) && console.is_all_paused().await? {
             self.progress.cannot_pause = true;
@@ -305,7 +306,7 @@ impl Process {
             // `KILL` is refused while all databases are paused, and it pauses its own database. The temporary resume is safe, because
             // PgBouncer serves no client in the middle of a batch.
             let if_all_paused = |verb: &str| self.is_all_paused.then(|| verb.to_owned());
-            let resume = (!self.seen.is_paused(database)).then(|| command("RESUME", database));
+            let resume = (!self.observed.is_paused(database)).then(|| command("RESUME", database));
             let commands: Vec<String> =
                 [if_all_paused("RESUME"), Some(command("KILL", database)), resume, if_all_paused("PAUSE")].into_iter().flatten().collect();
             if self.run(console, &commands).await? {

@@ -60,13 +60,13 @@ pub(super) struct Route {
 
 /// The latest status that the router has from a member's agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum AgentStatus {
     /// The first request has not completed.
-    NotYet,
+    Pending,
     /// There is no report: the agent is restarting, has never been reachable, refuses the router, or is Patroni.
-    Nothing,
+    NoReport,
     /// The agent has stopped responding.
-    Silence,
+    Unresponsive,
     /// The agent's report: whether it runs a primary, whether its server can serve reads (older agents omit this), whether the server
     /// hangs, and the hold that it requests.
     Report { serving: bool, readable: Option<bool>, hung: bool, hold: Option<Request> },
@@ -80,7 +80,7 @@ pub(super) struct Request {
     pub(super) until: Instant,
 }
 
-pub(super) type Reports = BTreeMap<MemberName, Heard>;
+pub(super) type Reports = BTreeMap<MemberName, AgentStatus>;
 
 /// A pause of the clients that expires at `until`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub(super) struct Drain {
     pub(super) address: Address,
     /// The ID of the member's hold request.
     pub(super) id: u64,
-    pub(super) by: Instant,
+    pub(super) deadline: Instant,
 }
 
 /// The wanted routing state of PgBouncer.
@@ -127,19 +127,19 @@ impl Routing {
     /// Computes the next routing from `reports` and `view`, which is the last view that could be loaded.
     pub(super) fn next(&self, view: &ClusterView, reports: &Reports, reads: Option<Reads>, now: Instant) -> Self {
         // The first route waits for all reports, so that it includes no unusable replica.
-        let has_all_reports = self.route.is_some() || reads.is_none() || !reports.values().any(|status| *status == Heard::NotYet);
+        let has_all_reports = self.route.is_some() || reads.is_none() || !reports.values().any(|status| *status == AgentStatus::Pending);
         let ready = view.leader_member().filter(|leader| has_all_reports && is_primary(leader, reports) == Some(true));
         let ready = ready.and_then(|leader| Some((leader.name.clone(), Address::of(leader)?)));
         let is_over = |hold: &Hold| match (&ready, &hold.requester) {
             _ if now >= hold.until => true,
             (None, _) => false,
             // The member key of a stopping primary is stale, so only its agent can withdraw the hold.
-            (Some((leader, _)), Some(member)) if leader == member => matches!(reports.get(member), Some(Heard::Report { .. })),
+            (Some((leader, _)), Some(member)) if leader == member => matches!(reports.get(member), Some(AgentStatus::Report { .. })),
             (Some(_), _) => true,
         };
         let kept = self.hold.clone().filter(|hold| !is_over(hold));
         // While clients are held, PgBouncer loads the successor's route during its promotion.
-        let has_stopped = |member: &MemberName| matches!(reports.get(member), Some(Heard::Report { serving: false, .. }));
+        let has_stopped = |member: &MemberName| matches!(reports.get(member), Some(AgentStatus::Report { serving: false, .. }));
         let successor = view.leader_member().filter(|_| kept.as_ref().and_then(|hold| hold.requester.as_ref()).is_some_and(has_stopped));
         let primary = ready.clone().or_else(|| successor.and_then(|leader| Some((leader.name.clone(), Address::of(leader)?))));
         let primary = primary.or_else(|| self.route.clone().map(|route| (route.leader, route.primary)));
@@ -148,7 +148,7 @@ impl Routing {
         let drain = |member: &Member| {
             let request =
                 request_of(&member.name, reports, now).filter(|_| primary.is_some() || view.leader_name() == Some(&member.name))?;
-            Some(Drain { member: member.name.clone(), address: Address::of(member)?, id: request.id, by: request.drain_by })
+            Some(Drain { member: member.name.clone(), address: Address::of(member)?, id: request.id, deadline: request.drain_by })
         };
         let (drains, barred) = (view.members.iter().filter_map(drain).collect(), self.barred(reports, now));
         // Without a primary, the store may be empty or a replica may be in promotion. Only its own agent can then remove a reader.
@@ -179,9 +179,13 @@ impl Routing {
         for (member, status) in reports {
             match (status, request_of(member, reports, now)) {
                 (_, Some(request)) => drop(barred.insert(member.clone(), request.until)),
-                (Heard::Silence | Heard::Report { readable: Some(false), .. }, _) => drop(barred.insert(member.clone(), now + PROBATION)),
-                (Heard::Report { .. }, _) => drop(barred.entry(member.clone()).and_modify(|until| *until = (now + PROBATION).min(*until))),
-                (Heard::NotYet | Heard::Nothing, _) => {}
+                (AgentStatus::Unresponsive | AgentStatus::Report { readable: Some(false), .. }, _) => {
+                    barred.insert(member.clone(), now + PROBATION);
+                }
+                (AgentStatus::Report { .. }, _) => {
+                    barred.entry(member.clone()).and_modify(|until| *until = (now + PROBATION).min(*until));
+                }
+                (AgentStatus::Pending | AgentStatus::NoReport, _) => {}
             }
         }
         barred.retain(|_, until| now < *until);
@@ -193,9 +197,9 @@ impl Routing {
         let record = &member.record;
         let lag = view.status.last_lsn.0.saturating_sub(record.replay_lsn.or(record.xlog_location).unwrap_or_default().0);
         let keeps_up = match reports.get(&member.name) {
-            Some(Heard::NotYet) => self.readers.contains_key(&member.name),
-            Some(Heard::Report { serving: true, .. }) => false,
-            Some(Heard::Report { readable: Some(readable), .. }) => *readable,
+            Some(AgentStatus::Pending) => self.readers.contains_key(&member.name),
+            Some(AgentStatus::Report { serving: true, .. }) => false,
+            Some(AgentStatus::Report { readable: Some(readable), .. }) => *readable,
             _ => reads.max_lag.is_none_or(|limit| lag <= limit),
         };
         let serves = record.is_running() && record.role() == Some(Role::Replica) && !record.other.contains_key(MISSING_WAL);
@@ -204,19 +208,19 @@ impl Routing {
 }
 
 fn is_hung(member: &Member, reports: &Reports) -> bool {
-    matches!(reports.get(&member.name), Some(Heard::Report { hung: true, .. }))
+    matches!(reports.get(&member.name), Some(AgentStatus::Report { hung: true, .. }))
 }
 
 fn request_of(member: &MemberName, reports: &Reports, now: Instant) -> Option<Request> {
-    let Heard::Report { hold, .. } = reports.get(member)? else { return None };
+    let AgentStatus::Report { hold, .. } = reports.get(member)? else { return None };
     hold.filter(|request| now < request.until)
 }
 
 /// Whether `member` runs a primary or a standby leader, if that is known.
 fn is_primary(member: &Member, reports: &Reports) -> Option<bool> {
     match reports.get(&member.name) {
-        Some(Heard::Report { serving, .. }) => Some(*serving),
-        Some(Heard::NotYet) => None,
+        Some(AgentStatus::Report { serving, .. }) => Some(*serving),
+        Some(AgentStatus::Pending) => None,
         _ => member.record.is_running().then(|| matches!(member.record.role(), Some(Role::Primary | Role::StandbyLeader))),
     }
 }

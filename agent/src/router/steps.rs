@@ -45,7 +45,7 @@ pub(super) enum Liveness {
     Accepting,
     /// The server has closed its connections. PgBouncer notices this once the client has read the remaining data.
     Stopped,
-    Silent,
+    Unresponsive,
 }
 
 /// The observed state of one PgBouncer process.
@@ -219,7 +219,7 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
         let is_hung = wanted.routing.hung.iter().any(|address| seen.leads_to(server, address));
         match (seen.probes.get(&server.peer), may_write) {
             _ if is_hung => lost.push(server.clone()),
-            (Some(Liveness::Silent), _) | (Some(Liveness::Accepting), true) => lost.push(server.clone()),
+            (Some(Liveness::Unresponsive), _) | (Some(Liveness::Accepting), true) => lost.push(server.clone()),
             (None, true) => drop(undecided.insert(&entry.name)),
             _ => {}
         }

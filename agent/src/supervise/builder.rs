@@ -72,9 +72,9 @@ impl AgentBuilder {
         }
         let local = self.config();
         if let Some(store) = &self.store {
-            store.admit(&local.store()?)?;
+            store.check_matches_node(&local.store()?)?;
         }
-        Agent::bring_up(local, self.lease_guard, self.keep_umask, self.process, stop).await
+        Agent::start_with_options(local, self.lease_guard, self.keep_umask, self.process, stop).await
     }
 
     /// Returns the configuration. A store that the host has supplied replaces the configured stores.

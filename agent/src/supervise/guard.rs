@@ -49,7 +49,7 @@ pub(super) async fn start(settings: &EffectiveSettings, clock: &dyn Clock) -> Op
 }
 
 /// Returns a stand-in for an agent without a lease guard. It keeps a previous agent's guard from stopping the adopted server.
-pub(super) fn relief(settings: &EffectiveSettings, clock: &dyn Clock) -> Arc<dyn LeaseGuard> {
+pub(super) fn guard_cleanup(settings: &EffectiveSettings, clock: &dyn Clock) -> Arc<dyn LeaseGuard> {
     match GuardCleanup::new(&settings.postgresql.data_dir, clock) {
         Ok(cleanup) => Arc::new(cleanup),
         Err(error) => {

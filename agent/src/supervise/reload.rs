@@ -24,7 +24,7 @@ pub(super) fn log_failure(local: &LocalConfig, failure: &str) {
 
 /// The last reload that the components outside the engine have applied.
 #[derive(Debug, Default)]
-pub(super) struct Followed {
+pub(super) struct AppliedReload {
     pub(super) count: u64,
     pub(super) failures: Vec<String>,
 }
@@ -33,7 +33,7 @@ pub(super) struct Followed {
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub(super) reloads: watch::Receiver<u64>,
-    pub(super) followed: watch::Receiver<Followed>,
+    pub(super) applied_reload: watch::Receiver<AppliedReload>,
     /// The token that keeps the agent running. Only the host's handles have one.
     pub(super) _owner: Option<Token>,
 }
@@ -41,7 +41,7 @@ pub(super) struct Link {
 #[async_trait]
 impl Supervisor for Link {
     async fn reloaded(&self) -> Result<(), ReloadError> {
-        let (count, mut followed) = (*self.reloads.borrow(), self.followed.clone());
+        let (count, mut followed) = (*self.reloads.borrow(), self.applied_reload.clone());
         let failures = followed.wait_for(|followed| followed.count >= count).await.map_err(|_| EngineGone)?.failures.join("; ");
         if failures.is_empty() { Ok(()) } else { Err(ReloadError::Rejected(failures)) }
     }

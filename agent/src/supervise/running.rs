@@ -11,7 +11,7 @@ use tokio::task::{JoinError, JoinHandle, JoinSet};
 
 use super::lifetime::Lifetime;
 use super::operation::OperatorTask;
-use super::reload::{Followed, log_failure};
+use super::reload::{AppliedReload, log_failure};
 use super::renewals::Watched;
 use super::{StartError, client};
 use crate::certificates::{Changes, Files};
@@ -31,7 +31,7 @@ pub(super) struct Running {
     pub(super) guard: Option<GuardProcess>,
     pub(super) upgrader: Option<Upgrader>,
     pub(super) reloads: watch::Receiver<u64>,
-    pub(super) followed: watch::Sender<Followed>,
+    pub(super) applied_reload: watch::Sender<AppliedReload>,
     pub(super) certificates: Watched,
     /// The background tasks. Dropping the set stops them.
     pub(super) _background: JoinSet<()>,
@@ -55,7 +55,7 @@ impl Running {
                     let count = *self.reloads.borrow_and_update();
                     // A reload reads files and resolves names, which may hang. That must not delay shutdown.
                     tokio::select! {
-                        failures = self.follow_reload(store) => drop(self.followed.send_replace(Followed { count, failures })),
+                        failures = self.follow_reload(store) => drop(self.applied_reload.send_replace(AppliedReload { count, failures })),
                         () = &mut stop => break,
                     }
                 }
@@ -97,7 +97,7 @@ impl Running {
             log_failure(&local, &failure);
             failures.push(failure);
         };
-        let applied = |key| self.upgrader.iter().for_each(|upgrader| upgrader.applied(key, &local));
+        let applied = |key| self.upgrader.iter().for_each(|upgrader| upgrader.record_reload(key, &local));
         match async { Ok(store.follow(&local.store()?).await?) }.await {
             Ok(()) => applied(upgrade::STORE),
             Err(error) => failed("store connection", error),

@@ -52,7 +52,7 @@ impl Filter {
     }
 
     /// Returns the most verbose level of any logger.
-    pub(super) fn most_talkative(&self) -> LogLevel {
+    pub(super) fn most_verbose_level(&self) -> LogLevel {
         self.loggers.values().copied().fold(self.level, LogLevel::min)
     }
 }
@@ -76,7 +76,7 @@ mod tests {
         assert!(filter.allows("ha_engine::driver", Level::WARN));
         assert!(filter.allows("ha_engine::postgres::replication::slots", Level::DEBUG));
         assert!(!filter.allows("ha_engine::postgres::timeline::rewind", Level::WARN));
-        assert_eq!(filter.most_talkative(), LogLevel::Debug);
+        assert_eq!(filter.most_verbose_level(), LogLevel::Debug);
     }
 
     #[test]

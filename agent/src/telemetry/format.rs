@@ -227,7 +227,7 @@ mod tests {
     use crate::config::DEFAULT_FORMAT;
 
     fn record() -> Record {
-        let mut record = Record::own(LogLevel::Info, "no action. I am (n1), a secondary".to_owned());
+        let mut record = Record::internal(LogLevel::Info, "no action. I am (n1), a secondary".to_owned());
         record.time = "2025-01-02T03:04:05.067Z".parse().expect("a time");
         record.name = "patroni.ha".to_owned();
         record

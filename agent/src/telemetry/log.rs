@@ -28,9 +28,9 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use super::filter::Filter;
 use super::format::Formatter;
+use super::idle_cycles::IdleCycleFilter;
 use super::record::Record;
 use super::rolling::RollingFile;
-use super::thin::Thinner;
 use crate::config::{LogFile, LogLevel, LogSettings};
 
 /// How long a shutdown waits for the queued records to be written.
@@ -114,7 +114,7 @@ impl Shared {
         if queue.records < queue.capacity {
             let lost = self.lost.swap(0, Ordering::Relaxed);
             if lost > 0 {
-                queue.push(Record::own(LogLevel::Warning, format!("QueueHandler has lost {lost} log records")));
+                queue.push(Record::internal(LogLevel::Warning, format!("QueueHandler has lost {lost} log records")));
             }
         }
         drop(queue);
@@ -285,7 +285,7 @@ impl LogHandle {
 #[cfg(test)]
 impl LogHandle {
     /// Returns a handle to a log whose queue is never drained.
-    pub(crate) fn of_a_stuck_log(waiting: usize, lost: u64) -> Self {
+    pub(crate) fn stuck(waiting: usize, lost: u64) -> Self {
         let settings = LogSettings::default();
         let shared = Shared {
             queue: Mutex::new(Queue { items: VecDeque::new(), records: waiting, capacity: capacity(&settings) }),
@@ -322,7 +322,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(if self.shared.filter().most_talkative() == LogLevel::Debug {
+        Some(if self.shared.filter().most_verbose_level() == LogLevel::Debug {
             LevelFilter::from_level(Level::DEBUG)
         } else {
             LevelFilter::from_level(Level::INFO)
@@ -340,7 +340,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 
 /// Runs the writer thread, which takes records from the queue and writes them in order.
 fn write_records(shared: &Shared, first: Settings) {
-    let mut thinner = Thinner::default();
+    let mut thinner = IdleCycleFilter::default();
     let Settings { mut formatter, mut level, mut deduplicate, .. } = first;
     let mut sink = Sink::Stderr;
     loop {

@@ -2,10 +2,10 @@
 
 mod filter;
 mod format;
+mod idle_cycles;
 pub mod log;
 mod names;
 mod record;
 pub mod rolling;
-mod thin;
 
 pub use self::log::{Log, LogHandle, LogLayer, LogStuck, LogUnavailable, QueueState};

@@ -118,16 +118,19 @@ mod tests {
     fn moving_code_does_not_change_its_logger() {
         let sources = [sources("ha-engine"), sources("agent")].concat();
         for (logger, functions) in [
-            ("patroni.__main__", "apply_log_settings secrets_of reloading builtin_stores"),
+            ("patroni.__main__", "apply_log_settings reload_secrets reloading builtin_stores"),
             ("patroni.api", "set_live networks set_tls server_header evict failsafe_off_reply code_of past_tense_title until_done move_to"),
             ("patroni.api", "server_tls"),
-            ("patroni.config", "log_warnings_about accepted"),
+            ("patroni.config", "log_warnings_about record_accepted"),
             ("patroni.ctl", "parse_object flush_switchover request_pause choose_group find_cluster load_with main_with"),
             ("patroni.daemon", "follow_reload"),
             ("patroni.ha", "act with_watchdog"),
             ("patroni.postgresql", "peek note_copy rename_directory current_recovery write_service_file retire close_connections"),
-            ("patroni.postgresql", "read_wal_of believe_the_answer kill_orphaned_backends call_pre_promote place_history_files"),
-            ("patroni.postgresql", "start_begun ask_status stop_server write_small_record"),
+            (
+                "patroni.postgresql",
+                "read_remote_header mark_responsive_server_running kill_orphaned_backends call_pre_promote write_history_placeholders",
+            ),
+            ("patroni.postgresql", "start_unless_stopped query_server_status stop_server write_small_record"),
             ("patroni.postgresql.bootstrap", "run_initdb copy_from"),
             ("patroni.postgresql.cancellable", "terminate"),
             ("patroni.postgresql.config", "binary keep_original_conf emit plan_without_comparison"),
@@ -135,8 +138,8 @@ mod tests {
             ("patroni.postgresql.postmaster", "left_on"),
             ("patroni.postgresql.rewind", "running_position configured_value rewind_to recover_in_single_user_mode"),
             ("patroni.postgresql.slots", "advance_in drop_slot"),
-            ("patroni.postgresql.sync", "show_synchronous_replication"),
-            ("patroni.request", "ask_one_for_word"),
+            ("patroni.postgresql.sync", "query_synchronous_status"),
+            ("patroni.request", "request_failsafe_ack"),
             ("patroni.watchdog.base", "plan_of"),
         ] {
             for function in functions.split_whitespace() {

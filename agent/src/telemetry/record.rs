@@ -69,7 +69,7 @@ impl Record {
     }
 
     /// Creates a record about the log itself.
-    pub(super) fn own(level: LogLevel, message: String) -> Self {
+    pub(super) fn internal(level: LogLevel, message: String) -> Self {
         Self {
             time: Timestamp::now(),
             level,

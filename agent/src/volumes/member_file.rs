@@ -64,7 +64,7 @@ fn missing_volume(directories: &[(Recorded, Observed)], mounts: &Mounts) -> Opti
         let path = recorded.path.display();
         // The directory that a mount normally hides may hold an old copy of the data.
         let is_below_mount_point = recorded.mount_point.starts_with(&observed.mount_point);
-        if mounts.lacks(&recorded.mount_point) && (observed.is_empty || is_below_mount_point) {
+        if mounts.is_unmounted(&recorded.mount_point) && (observed.is_empty || is_below_mount_point) {
             return Some(format!("{}, the volume of {path}, is not mounted", recorded.mount_point.display()));
         }
         if observed.is_empty && recorded.has_marker && !observed.has_marker {
@@ -127,7 +127,7 @@ fn observe(directory: &Path, mounts: &Mounts) -> Observed {
         // An empty mount point often belongs to root, and is then unreadable.
         Err(_) => true,
     };
-    Observed { is_empty, has_marker: beside(directory, MARKER).exists(), mount_point: mounts.holding(directory) }
+    Observed { is_empty, has_marker: beside(directory, MARKER).exists(), mount_point: mounts.mount_point_of(directory) }
 }
 
 /// Returns once no recorded volume is missing. Calls `on_waiting` if it has to wait.
@@ -173,7 +173,7 @@ fn record(file: &Path, directories: &[PathBuf], mounts: &Mounts) -> io::Result<(
         return Ok(());
     }
     let describe =
-        |path: &PathBuf| Recorded { path: path.clone(), has_marker: create_marker(path).is_ok(), mount_point: mounts.holding(path) };
+        |path: &PathBuf| Recorded { path: path.clone(), has_marker: create_marker(path).is_ok(), mount_point: mounts.mount_point_of(path) };
     let text = serde_json::to_string(&Record { format: FORMAT, directories: directories.iter().map(describe).collect() })? + "\n";
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
@@ -213,8 +213,8 @@ pub(crate) fn is_generated(configuration: &Path) -> bool {
 /// Whether one of `directories` is on a volume that can be missing while `configuration` is present. Blocks.
 pub(crate) fn has_separate_volume(configuration: &Path, directories: &[PathBuf]) -> bool {
     let mounts = Mounts::read();
-    let own = mounts.holding(configuration);
-    directories.iter().any(|directory| !own.starts_with(mounts.holding(directory)))
+    let own = mounts.mount_point_of(configuration);
+    directories.iter().any(|directory| !own.starts_with(mounts.mount_point_of(directory)))
 }
 
 #[cfg(test)]

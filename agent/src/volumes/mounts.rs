@@ -17,12 +17,12 @@ impl Mounts {
     }
 
     /// Whether `mount_point` is known to be unmounted. Returns false if the mount points could not be read.
-    pub(crate) fn lacks(&self, mount_point: &Path) -> bool {
+    pub(crate) fn is_unmounted(&self, mount_point: &Path) -> bool {
         !self.0.is_empty() && !self.0.iter().any(|mounted| mounted == mount_point)
     }
 
     /// Returns the mount point of the file system that holds `path`, or would hold it if it existed. Blocks.
-    pub(super) fn holding(&self, path: &Path) -> PathBuf {
+    pub(super) fn mount_point_of(&self, path: &Path) -> PathBuf {
         let real = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()).unwrap_or_default();
         let mount_point = real.ancestors().find(|ancestor| self.0.iter().any(|mounted| mounted == ancestor));
         mount_point.unwrap_or(Path::new("/")).to_owned()

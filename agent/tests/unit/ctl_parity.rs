@@ -44,7 +44,7 @@ impl Scenario {
     async fn tool(&self, answers: &[&str]) -> Tool {
         let keys = self.keys();
         let keys: Vec<(&str, &str)> = keys.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        let mut tool = Tool::with(&keys).await.called("patronictl").answering(answers);
+        let mut tool = Tool::with(&keys).await.with_program_name("patronictl").answering(answers);
         for (request, script) in self.0["agents"].as_object().into_iter().flatten() {
             for response in script.as_array().into_iter().flatten() {
                 let status = response[0].as_u64().and_then(|status| status.try_into().ok()).expect("invalid HTTP status");
@@ -111,7 +111,7 @@ async fn replay(scenario: &Scenario, recorded: &str) -> String {
     }
     let requests = requests.into_iter();
     lines.extend(requests.map(|request| format!("> {}", with_sorted_json(request))));
-    lines.extend(changes(&scenario.keys_after_requests(&outcome.requests), &tool.everything_about_the_cluster()));
+    lines.extend(changes(&scenario.keys_after_requests(&outcome.requests), &tool.cluster_entries()));
     lines.extend(Some(status(&outcome)).filter(|status| *status != 0).map(|status| format!("= {status}")));
     lines.join("\n")
 }

@@ -110,7 +110,7 @@ pub(crate) struct Cycle<'a> {
     pub(super) journal: Vec<Record>,
     pub(super) chores: Chores,
     /// The most recently polled members. The next journal record includes them.
-    pub(super) asked: Vec<Candidate>,
+    pub(super) polled_members: Vec<Candidate>,
 }
 
 impl<'a> Cycle<'a> {
@@ -139,7 +139,7 @@ impl<'a> Cycle<'a> {
             sync_watch: None,
             journal: Vec::new(),
             chores: Chores::default(),
-            asked: Vec::new(),
+            polled_members: Vec::new(),
         }
     }
 
@@ -169,12 +169,12 @@ impl<'a> Cycle<'a> {
     }
 
     /// Returns how long the lock has been free.
-    pub(super) fn free_for(&self) -> Duration {
+    pub(super) fn lock_free_for(&self) -> Duration {
         self.state.lock.free_since.map_or(Duration::ZERO, |since| self.now.moment.saturating_since(since))
     }
 
     pub(super) fn is_in_first_ttl(&self) -> bool {
-        self.free_for() < self.cfg.ttl
+        self.lock_free_for() < self.cfg.ttl
     }
 
     pub(super) fn is_primary(&self) -> bool {
@@ -239,25 +239,25 @@ impl<'a> Cycle<'a> {
 
     /// Adds a journal record, with the candidates polled since the previous one.
     pub(super) fn note(&mut self, record: Record) {
-        let asked = std::mem::take(&mut self.asked);
+        let asked = std::mem::take(&mut self.polled_members);
         let record = if asked.is_empty() { record } else { record.with_candidates(asked) };
         // Two rules of one cycle may reach the same result.
         if !self.journal.iter().any(|known| known.says_the_same_as(&record)) {
-            let record = record::with_surroundings(self, record);
+            let record = record::with_common_facts(self, record);
             self.journal.push(record);
         }
     }
 
     /// Records the status line in the journal and returns it.
-    pub(super) fn noted(&mut self, rule: Rule, line: impl Into<String>) -> String {
+    pub(super) fn note_status(&mut self, rule: Rule, line: impl Into<String>) -> String {
         let line = line.into();
         self.note(Record::new(rule, line.clone()));
         line
     }
 
     /// Like [`noted`](Self::noted), but also logs the line as a warning.
-    pub(super) fn warned(&mut self, rule: Rule, line: impl Into<String>) -> String {
-        let line = self.noted(rule, line);
+    pub(super) fn warn_status(&mut self, rule: Rule, line: impl Into<String>) -> String {
+        let line = self.note_status(rule, line);
         self.warn(line.clone());
         line
     }
@@ -282,7 +282,7 @@ impl<'a> Cycle<'a> {
 
     /// Treats the holder of a failsafe promise as the leader. If a delayed request has given this node the lock anyway, releases the lock
     /// as soon as no primary is running here.
-    pub(super) fn stand_back(&mut self) {
+    pub(super) fn apply_promise(&mut self) {
         let view = failsafe_view::complete(&self.view, self.obs, self.promise.as_ref());
         // The member key of the promise's holder shows when that leader has stopped.
         self.watch_members |= self.promise.is_some() && self.view.is_unlocked();
@@ -290,7 +290,10 @@ impl<'a> Cycle<'a> {
         self.view = view;
         let released = self.commands.iter().any(|command| matches!(command, Command::ReleaseLock(_)));
         if unwanted && !released && !self.obs.server.is_or_becomes_primary() {
-            self.warned(Rule::ReleasePromised, "releasing the leader lock: this node has acknowledged another leader's failsafe request");
+            self.warn_status(
+                Rule::ReleasePromised,
+                "releasing the leader lock: this node has acknowledged another leader's failsafe request",
+            );
             self.release_lock();
         }
     }
@@ -316,19 +319,19 @@ impl<'a> Cycle<'a> {
 
     // ---- requests ------------------------------------------------------------------------------------------------
 
-    pub(super) fn answer(&self, ask: &Ask) -> Option<&'a Answer> {
+    pub(super) fn response(&self, ask: &Ask) -> Option<&'a Answer> {
         self.answers.get(ask)
     }
 
     /// Issues all `asks` that have no response yet, in one batch.
     pub(super) fn need_all(&self, asks: &[Ask]) -> Outcome<()> {
-        let missing: Vec<Ask> = asks.iter().filter(|ask| self.answer(ask).is_none()).cloned().collect();
+        let missing: Vec<Ask> = asks.iter().filter(|ask| self.response(ask).is_none()).cloned().collect();
         if missing.is_empty() { Ok(()) } else { Err(Interrupt::Ask(missing)) }
     }
 
     /// Returns the response to `ask`, or the interruption that requests it.
     pub(super) fn need(&self, ask: Ask) -> Outcome<&'a Answer> {
-        self.answer(&ask).ok_or_else(|| Interrupt::Ask(vec![ask]))
+        self.response(&ask).ok_or_else(|| Interrupt::Ask(vec![ask]))
     }
 
     /// Returns the timeline of a standby: from its WAL receiver, or else through the replication protocol.
@@ -353,7 +356,7 @@ impl<'a> Cycle<'a> {
 
     /// Whether the deadline for `ask` has not passed, or `ask` already has a response.
     pub(super) fn has_time_for(&self, ask: &Ask, until: Moment) -> bool {
-        self.now.moment < until || self.answer(ask).is_some()
+        self.now.moment < until || self.response(ask).is_some()
     }
 
     /// Renews this node's lock. Returns `false` if the lock is definitely lost.
@@ -388,7 +391,7 @@ impl<'a> Cycle<'a> {
             Answer::Promised(promise) => {
                 self.promise = Some(promise.clone());
                 self.note(Reason::Promised.record(None));
-                self.stand_back();
+                self.apply_promise();
                 Ok(false)
             }
             _ => Err(Interrupt::StoreFailed),
@@ -400,7 +403,7 @@ impl<'a> Cycle<'a> {
         match self.need(Ask::Load(which))? {
             Answer::View(Ok(view)) => {
                 self.view = Arc::clone(view);
-                self.stand_back();
+                self.apply_promise();
                 Ok(())
             }
             _ => Err(Interrupt::StoreFailed),
@@ -408,7 +411,7 @@ impl<'a> Cycle<'a> {
     }
 
     /// Requests a write and returns whether it was applied.
-    pub(super) fn written(&mut self, ask: Ask) -> Outcome<bool> {
+    pub(super) fn try_write(&mut self, ask: Ask) -> Outcome<bool> {
         Ok(matches!(self.need(ask)?, Answer::Written(true)))
     }
 
@@ -425,7 +428,7 @@ impl<'a> Cycle<'a> {
     /// Writes an empty failover request over the one in the view.
     pub(super) fn clean_failover(&mut self, conditional: bool) -> Outcome<()> {
         let expected = self.view.failover.as_ref().filter(|_| conditional).map(|key| key.revision.clone());
-        self.written(Ask::WriteFailover(FailoverRequest::default(), expected))?;
+        self.try_write(Ask::WriteFailover(FailoverRequest::default(), expected))?;
         Ok(())
     }
 }

@@ -13,9 +13,9 @@ use super::journal::{Record, Rule};
 use super::state::action::{Rebuild, Task};
 use super::state::failsafe::{EarlierPromise, Extension};
 use super::state::memory::{Critical, RefusedRewind, RewindState, State};
-use super::state::retry::Pauses;
+use super::state::retry::RetryDelays;
 use super::state::rollback::Marker;
-use super::state::shared_timeline::Compared;
+use super::state::shared_timeline::ComparisonOutcome;
 use super::state::sync::SyncMemory;
 use super::state::task_result::TaskResult;
 use super::state::walsenders::Waits;
@@ -58,8 +58,8 @@ pub(crate) enum Event<'a> {
     CommitsWaited(Waits),
     ConnectionsRead(Vec<ReplicationConnection>),
     /// A comparison of histories with the named leader has ended.
-    Compared(&'a str, Result<&'a DivergenceFacts, Compared>),
-    FeedbackUnchanged,
+    Compared(&'a str, Result<&'a DivergenceFacts, ComparisonOutcome>),
+    FeedbackChangeFailed,
     RestartScheduled(Option<ScheduledRestart>),
     AbandonedPrimaryStopped,
     /// The cycle that began at this moment could not kill the server, and has kept the lock.
@@ -109,7 +109,7 @@ impl State {
             Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),
             Event::SettingsWithheld(names) => self.server.withheld_settings = names,
             Event::ArchiverStopped(next) => self.archive.note_stop(next),
-            Event::ConsumersDisconnected(slots) => self.slot_inventory.spare(slots),
+            Event::ConsumersDisconnected(slots) => self.slot_inventory.set_exempt(slots),
             Event::LockAcquired => self.lock.is_verified = true,
             Event::LockRenewed(lease, is_unbroken) => {
                 // The renewal may have recreated an expired lock, which other nodes have held since the election or the operator's choice.
@@ -128,17 +128,17 @@ impl State {
                 self.failsafe.extension = Some(extension);
             }
             Event::FailsafeWritten(map, done) => self.failsafe = self.failsafe.clone().after_write(map, done),
-            Event::Probed(health, postmaster) => self.fitness.see(health, postmaster, now),
-            Event::PeersProbed(verdicts) => self.fitness.peers.see(verdicts, settings.global.health().hang_timeout, now),
+            Event::Probed(health, postmaster) => self.fitness.observe(health, postmaster, now),
+            Event::PeersProbed(verdicts) => self.fitness.peers.observe(verdicts, settings.global.health().hang_timeout, now),
             Event::CommitsWaited(waits) => self.stalls.waits = waits,
             Event::ConnectionsRead(connections) => self.receivers.connections = connections,
             Event::Compared(leader, facts) => {
-                self.timelines.shared.last_comparison = facts.err().unwrap_or(Compared::Answered);
+                self.timelines.shared.last_comparison = facts.err().unwrap_or(ComparisonOutcome::Completed);
                 if let Some(verdict) = facts.ok().map(verdict).filter(|verdict| *verdict != Verdict::Inconclusive) {
                     self.timelines.shared.diverged_from = (verdict != Verdict::NotNeed).then(|| leader.to_owned());
                 }
             }
-            Event::FeedbackUnchanged => self.slots.enforces_feedback = !self.slots.enforces_feedback,
+            Event::FeedbackChangeFailed => self.slots.enforces_feedback = !self.slots.enforces_feedback,
             Event::RestartScheduled(restart) => self.server.scheduled_restart = restart,
             Event::AbandonedPrimaryStopped => {
                 (self.server.managed, self.repair.rewind) = (true, RewindState::Check);
@@ -201,11 +201,11 @@ impl State {
         self.cluster.store_reached_at.get_or_insert(now);
         self.server.commits_locally = commits_locally(settings);
         self.failsafe.map.clone_from(&view.failsafe);
-        if self.repair.retry.see(view.leader_name(), settings) {
+        if self.repair.retry.reset_if_changed(view.leader_name(), settings) {
             self.repair.refused_rewind = None;
         }
         self.lock.is_verified &= view.leader_name() == Some(&settings.name);
-        let evidence = self.rollback.see(view, self.cluster.last_locked_view.as_deref(), rolled_back, &settings.global, now)?;
+        let evidence = self.rollback.observe(view, self.cluster.last_locked_view.as_deref(), rolled_back, &settings.global, now)?;
         self.lock.is_verified = false;
         self.sync = SyncMemory { decides_names: self.sync.decides_names, ..SyncMemory::default() };
         if self.repair.rewind == RewindState::Need {
@@ -234,8 +234,8 @@ impl State {
             _ => {}
         }
         match result {
-            TaskResult::Clone(false) => repair.retry.fail(Pauses::CLONE, now),
-            TaskResult::Rewind(RewindOutcome::NotYet(_)) | TaskResult::Unconfirmed => repair.retry.fail(Pauses::REWIND, now),
+            TaskResult::Clone(false) => repair.retry.fail(RetryDelays::CLONE, now),
+            TaskResult::Rewind(RewindOutcome::NotYet(_)) | TaskResult::Unconfirmed => repair.retry.fail(RetryDelays::REWIND, now),
             _ => {}
         }
         if result.has_replaced_data() {

@@ -112,8 +112,11 @@ pub fn standbys_by_wal(view: &ClusterView, cfg: &GlobalConfig, scope: &str, repo
     let mut nodes: Vec<&Node> = election.nodes.iter().collect();
     // Among equally advanced standbys, an eligible one comes first.
     nodes.sort_by_cached_key(|node| Reverse((!node.position.is_zero(), election.rank(node), election.bar(node).is_none(), node.priority)));
-    let extent =
-        |node: &Node| WalExtent { name: node.name.clone(), timeline: node.timeline, end: node.counted().filter(|end| !end.is_zero()) };
+    let extent = |node: &Node| WalExtent {
+        name: node.name.clone(),
+        timeline: node.timeline,
+        end: node.shared_position().filter(|end| !end.is_zero()),
+    };
     nodes.into_iter().map(extent).collect()
 }
 

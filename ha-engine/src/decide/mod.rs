@@ -61,7 +61,7 @@ pub use self::compat::{action, decide, member, memory};
 pub(crate) use self::cycle::Input;
 pub use self::cycle::Now;
 use self::cycle::{Cycle, Interrupt, Outcome, record};
-pub(crate) use self::divergence::rewind::{Verdict, parted_at, thrown_away, verdict};
+pub(crate) use self::divergence::rewind::{Verdict, discarded_bytes, divergence_point, verdict};
 use self::divergence::shared_timeline;
 use self::election::{history, report, rollback, stray};
 use self::fencing::store_lost;
@@ -74,7 +74,7 @@ use self::role::{archive, consistency, handover, leader, missing_wal, replay, re
 use self::state::action::{Answers, Ask, Command, Decision, Task};
 use self::state::memory::{Critical, Fetch, RewindState, State};
 use self::state::sync::SyncMemory;
-pub(crate) use self::upstream::{Follower, plan_nobody, reinitialize_source};
+pub(crate) use self::upstream::{Follower, plan_without_upstream, reinitialize_source};
 use crate::settings::{GlobalConfig, SyncMode};
 pub use crate::types::observation;
 use crate::types::observation::{DataDir, Monitor, Postmaster, TaskKind};
@@ -96,7 +96,7 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     history::note_pause(&mut c);
     stray::note_manual_promotion(&mut c);
     stray::note_unconfirmed_lock_request(&mut c);
-    sync::copies::settle_without_store(&mut c);
+    sync::copies::check_listing_without_store(&mut c);
     missing_wal::observe(&mut c);
     let message = store_lost::decide(&mut c)?;
     replay::for_promotion(&mut c);
@@ -145,7 +145,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
         bootstrap::repair_store(c);
     }
     if !c.lock_is_mine() {
-        rollback::witness_as_follower(c)?;
+        rollback::update_witness_as_follower(c)?;
     }
     if let Some(line) = handover::decide(c)? {
         return Ok(line);
@@ -168,7 +168,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
         return bootstrap::in_progress(c);
     }
     if c.state.server.recovering
-        && let Some(line) = recovery::judge_attempt(c)?
+        && let Some(line) = recovery::check_last_start(c)?
     {
         return Ok(line);
     }
@@ -200,12 +200,12 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     c.state.repair.refused_rewind = None;
     c.state.repair.wal_accounted_for = None;
     c.state.repair.started_for_rewind &= c.obs.server.state.is_starting();
-    sync::copies::settle(c)?;
+    sync::copies::check_listing(c)?;
     let line = if c.view.is_unlocked() {
         unlocked::decide(c)?
     } else {
         let line = if c.lock_is_mine() {
-            leader::keep(c)?
+            leader::hold_lock(c)?
         } else if c.cfg.standby_cluster.is_some() {
             standby::follow_leader(c)?
         } else {
@@ -237,9 +237,9 @@ fn remember_view(c: &mut Cycle<'_>) {
     history::note_pause(c);
     stray::check_follower_record(c);
     stray::note_own_timeline(c);
-    c.state.sites.see(&c.view);
+    c.state.sites.observe(&c.view);
     election::backoff::note_advance(c);
-    c.stand_back();
+    c.apply_promise();
     c.state.lock.free_since = c.view.is_unlocked().then(|| c.state.lock.free_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {
         c.state.lock.released_late_at = None;
@@ -264,7 +264,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.state.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
     c.state.timelines.leader = c.view.leader_member().and_then(|leader| leader.record.timeline);
-    if let Some(seen) = c.view.leader_name().cloned().zip(history::primarys_timeline(&c.view)) {
+    if let Some(seen) = c.view.leader_name().cloned().zip(history::published_primary_timeline(&c.view)) {
         c.state.timelines.last_primary = Some(seen);
     }
     shared_timeline::observe(c);
@@ -335,7 +335,7 @@ fn run_housekeeping(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     c.state.server.last_wal_lsn = c.obs.server.monitor.lsn().or(c.state.server.last_wal_lsn);
     let missing = slots::maintain(c);
     consistency::help_waiting_members(c);
-    archive::tend(c);
+    archive::plan_work(c);
     Ok(slots::copy(c, missing))
 }
 

@@ -130,7 +130,7 @@ fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &
 /// Returns the eligibility that this node reports. Of several disqualifying reasons, it names the one that the fewest requests may waive.
 pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: &Tags, cfg: &GlobalConfig, now: Moment) -> Standing {
     let (fitness, timelines) = (&state.fitness, &state.timelines);
-    let is_stray = timelines.stray.lacks_commits && !timelines.is_unsucceeded;
+    let is_stray = timelines.stray.lacks_commits && !timelines.has_no_successor;
     let barred = match state.lock.released_at.filter(|at| now < *at + cfg.ttl) {
         _ if server.is_some_and(ServerObservation::is_half_rewound) => Some(Reason::HalfRewound),
         Some(_) if fitness.crashed_promotions >= PROMOTION_ATTEMPTS => Some(Reason::PromotionCrashed),

@@ -7,7 +7,7 @@ use super::election::rollback::primary_timeline;
 use super::state::failsafe::FailsafeMemory;
 use super::state::memory::{Protection, RewindState, State};
 use super::state::rollback::Marker;
-use super::state::shared_timeline::Compared;
+use super::state::shared_timeline::ComparisonOutcome;
 use super::state::sites::SiteState;
 use super::state::stray::{FollowerRecord, ManualPromotion, Stray};
 use crate::settings::{GlobalConfig, SyncMode};
@@ -77,7 +77,7 @@ impl State {
     }
 
     pub(crate) fn was_comparison_refused(&self) -> bool {
-        self.timelines.shared.last_comparison == Compared::Refused
+        self.timelines.shared.last_comparison == ComparisonOutcome::Refused
     }
 
     /// Whether the data of a demoted primary must be compared with the leader's before the server starts.
@@ -118,7 +118,7 @@ impl State {
             led_as: self.cluster.led_as.clone(),
             archive,
             logical_slots,
-            unpromised: false,
+            has_legacy_promise_flag: false,
         }
     }
 

@@ -52,7 +52,7 @@ pub(crate) fn member_to_follow<'v>(view: &'v ClusterView, me: &str, replicatefro
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Node<'v> {
     /// No upstream: local WAL and the archive only.
-    Nobody,
+    NoUpstream,
     /// The remote member of a standby cluster.
     Remote(&'v StandbyCluster),
     /// A member of this cluster.
@@ -85,14 +85,14 @@ impl<'a> Follower<'a> {
         'a: 'v,
     {
         if self.tags.nostream() {
-            return Node::Nobody;
+            return Node::NoUpstream;
         }
         if let Some(section) = &self.cfg.standby_cluster
             && (view.leader_name() == Some(self.me) || (view.is_unlocked() && !self.cfg.pause))
         {
             return Node::Remote(section);
         }
-        member_to_follow(view, self.me.as_str(), self.tags.replicatefrom()).map_or(Node::Nobody, Node::Member)
+        member_to_follow(view, self.me.as_str(), self.tags.replicatefrom()).map_or(Node::NoUpstream, Node::Member)
     }
 
     /// Returns the node's standby configuration in `view`.
@@ -104,7 +104,7 @@ impl<'a> Follower<'a> {
                 return plan_of_remote(section, role, self.use_slots);
             }
             Node::Member(member) => of_member(member),
-            Node::Nobody => None,
+            Node::NoUpstream => None,
         };
         let slot = (self.use_slots && upstream.is_some()).then(|| dcs_core::keys::slot_name_from_member(self.me.as_str()));
         let overrides = self.cfg.standby_cluster.as_ref().map(overrides).unwrap_or_default();
@@ -118,7 +118,7 @@ pub(crate) fn plan(c: &Cycle<'_>) -> FollowPlan {
 }
 
 /// Returns the plan without an upstream: local WAL and `restore_command` only.
-pub(crate) fn plan_nobody() -> FollowPlan {
+pub(crate) fn plan_without_upstream() -> FollowPlan {
     FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() }
 }
 

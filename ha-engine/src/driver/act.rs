@@ -10,7 +10,7 @@ use super::step_down::{Cause, Order};
 use crate::cancel::Cancel;
 use crate::decide::events::Event;
 use crate::decide::state::action::{Command, Decision, DemoteKind, Task};
-use crate::decide::{Follower, plan_nobody};
+use crate::decide::{Follower, plan_without_upstream};
 use crate::types::observation::Observation;
 use crate::types::server::StopHook;
 use crate::types::severity::Severity;
@@ -20,12 +20,12 @@ impl Engine {
         let Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal, chores } = decision;
         self.adopt_decided(state);
         let lease = self.state.lease();
-        self.guard_lease();
-        self.settle_fence(&obs.server).await;
-        self.time_takeover();
+        self.update_lease_guards();
+        self.clean_up_fence(&obs.server).await;
+        self.update_takeover_timings();
         if !journal.is_empty() {
             // Record the decision first: a stop may take long, and an operator may ask why meanwhile.
-            self.published.journal.take(journal, self.clock.wall());
+            self.published.journal.append(journal, self.clock.wall());
             self.publish();
         }
         self.postgres.set_cluster_timeline(self.state.cluster_timeline());
@@ -69,7 +69,7 @@ impl Engine {
         let pause = if self.is_paused() { "PAUSE: " } else { "" };
         tracing::info!("{pause}{message}");
         self.published.message = message;
-        self.guard_lease();
+        self.update_lease_guards();
         if !last.is_empty() {
             self.touch_member().await;
         }
@@ -91,7 +91,7 @@ impl Engine {
             Command::ForceRestart => {
                 // A step-down with this cause sends no requests to the loop, so one `next` completes it.
                 let mut running = self.executor().begin(Cause::InterruptRestart.into());
-                self.renewing(running.next()).await;
+                self.while_renewing(running.next()).await;
             }
             Command::StopImmediately => {
                 self.step_down(Cause::Interrupt.into()).await;
@@ -109,7 +109,7 @@ impl Engine {
             }
             Command::ReleaseLock(last_lsn) => self.yield_lock(&obs.server, last_lsn).await,
             Command::WriteInitialize(how, system_id) => {
-                let outcome = self.writing(dcs.initialize(how, system_id.as_str(), self.short_write())).await;
+                let outcome = self.write_while_renewing(dcs.initialize(how, system_id.as_str(), self.short_write())).await;
                 log_failure("write the system identifier to the store", outcome);
             }
             Command::CancelInitialize => {
@@ -119,16 +119,19 @@ impl Engine {
             }
             Command::WriteConfig => {
                 let document = self.config.dynamic.clone();
-                let outcome = self.writing(dcs.set_config(&document, None, self.short_write())).await;
+                let outcome = self.write_while_renewing(dcs.set_config(&document, None, self.short_write())).await;
                 log_failure("write the configuration to the store", outcome);
             }
             Command::WriteStatus(status) => {
                 let legacy = self.has_legacy_member();
-                log_failure("write the status to the store", self.writing(dcs.write_status(&status, legacy, self.short_write())).await);
+                log_failure(
+                    "write the status to the store",
+                    self.write_while_renewing(dcs.write_status(&status, legacy, self.short_write())).await,
+                );
             }
             Command::WriteFailsafe(map) => self.write_failsafe(map).await,
             Command::WriteHistory(history) => {
-                let outcome = self.writing(dcs.set_history(&history, self.short_write())).await;
+                let outcome = self.write_while_renewing(dcs.set_history(&history, self.short_write())).await;
                 log_failure("write the timeline history to the store", outcome);
             }
             Command::Call(event) => self.postgres.call(event),
@@ -143,9 +146,9 @@ impl Engine {
                 }
             }
             Command::MaintainSlots(plan) => {
-                self.renewing(postgres.apply_slots(&plan, self.short_write())).await;
+                self.while_renewing(postgres.apply_slots(&plan, self.short_write())).await;
             }
-            Command::TendLogicalSlots(work) => self.tasks.workers.tend_slots(&self.postgres, work),
+            Command::TendLogicalSlots(work) => self.tasks.workers.maintain_slots(&self.postgres, work),
             Command::EnforceFeedback(on) => self.enforce_feedback(on).await,
             Command::CheckpointAfterPromotion => self.checkpoint_after_promotion(),
             Command::WriteWalRecord => self.write_wal_record(false),
@@ -187,7 +190,7 @@ impl Engine {
             self.dcs.wake();
             return;
         }
-        let plan = view.map_or_else(plan_nobody, |view| Follower::of(&self.settings).plan(&view));
+        let plan = view.map_or_else(plan_without_upstream, |view| Follower::of(&self.settings).plan(&view));
         // If a cancelled task is still running, a later cycle finds the server stopped and starts it.
         if self.start_task(Task::Follow { name: "starting after demotion", plan }, None) {
             self.report(Event::RestartingAsStandby);

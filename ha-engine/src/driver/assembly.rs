@@ -8,7 +8,6 @@ use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::chores::Workers;
 use super::handle::primary_work::PrimaryWork;
 use super::handle::reload::ReloadError;
 use super::handle::reload::UnappliedConfig;
@@ -19,7 +18,8 @@ use super::operation::Gate;
 use super::prober::Prober;
 use super::step_down::{Executor, PendingRelease};
 use super::sync_monitor::SyncMonitor;
-use super::watchdog::Keeper;
+use super::watchdog::WatchdogHandle;
+use super::workers::Workers;
 use super::{Engine, Fence, Parts, Recorder, SharedExclusion};
 use crate::decide::state::failsafe::FailsafeMemory;
 use crate::decide::state::memory::State;
@@ -66,7 +66,7 @@ pub(super) struct Configuration {
     /// Whether no new settings are being read or applied. A restart waits until this is true.
     pub(super) settled: watch::Sender<bool>,
     /// When the withheld settings are checked again.
-    pub(super) next_trial: Option<Moment>,
+    pub(super) next_settings_check: Option<Moment>,
     /// The role whose role-specific settings were last applied.
     pub(super) role_applied: Option<&'static str>,
 }
@@ -114,7 +114,7 @@ pub(super) struct Tasks {
 #[derive(Debug)]
 pub(super) struct Guards {
     pub(super) fence: Fence,
-    pub(super) watchdog: Keeper,
+    pub(super) watchdog: WatchdogHandle,
     /// Whether a watchdog is required and cannot be used.
     pub(super) watchdog_failed: bool,
     pub(super) exclusion: SharedExclusion,
@@ -186,7 +186,7 @@ impl Engine {
             prober: Prober::start(Arc::clone(&clock), Arc::clone(&postgres), published.snapshot.subscribe()),
             guards: Guards {
                 fence: Fence::start(Arc::clone(&clock), Arc::clone(&postgres), lease_guard),
-                watchdog: Keeper::start(Arc::clone(&clock), watchdog, &settings),
+                watchdog: WatchdogHandle::start(Arc::clone(&clock), watchdog, &settings),
                 watchdog_failed: false,
                 exclusion: SharedExclusion::default(),
                 promises: Recorder::default(),
@@ -210,7 +210,7 @@ impl Engine {
             changes: postgres.subscribe(),
             exit: None,
             shutting_down: false,
-            off_duty: false,
+            is_leaving_sync_set: false,
             published,
             mailbox,
             stops,

@@ -13,7 +13,7 @@ use super::handle::{Command, RestartAnswer};
 use super::{Engine, Next, operation};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::operator::restart::{refusal, unstartable};
+use crate::decide::operator::restart::{refusal, start_refusal};
 use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::{Follower, reinitialize_source};
 use crate::settings::{EffectiveSettings, GlobalConfig, Membership, SettingsError, SettingsSource, by_role};
@@ -24,7 +24,7 @@ use crate::types::restart::{RestartRequest, ScheduledRestart};
 const CONFIG_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Engine {
-    pub(super) async fn obey(&mut self, command: Command) -> Next {
+    pub(super) async fn handle_command(&mut self, command: Command) -> Next {
         match command {
             Command::Wake => Next::Run,
             Command::Reload(reply) => {
@@ -33,7 +33,7 @@ impl Engine {
             }
             Command::Note(record) => {
                 self.note(record);
-                Next::SleepOn
+                Next::KeepSleeping
             }
             Command::Shutdown => {
                 self.shutting_down = true;
@@ -45,7 +45,7 @@ impl Engine {
                     self.note(Record::new(Rule::RestartRefused, format!("a restart request was refused: {reason}")));
                     // The requester may be gone.
                     let _ = reply.send(response);
-                    return Next::SleepOn;
+                    return Next::KeepSleeping;
                 }
                 let timeout = request.timeout.unwrap_or(self.settings.global.restart_timeout());
                 self.note(Record::new(Rule::RestartAsked, "a requested restart is starting"));
@@ -79,7 +79,7 @@ impl Engine {
                     self.publish_change().await;
                 }
                 let _ = reply.send(existed);
-                Next::SleepOn
+                Next::KeepSleeping
             }
             Command::Reinitialize { force, from_leader, reply } => {
                 let refusal = self.reinitialize(force, from_leader).await;
@@ -89,7 +89,7 @@ impl Engine {
                     None => Record::new(Rule::Reinitialize, "reinitializing this node on request; its data directory is removed"),
                 });
                 let _ = reply.send(refusal);
-                if started { Next::Run } else { Next::SleepOn }
+                if started { Next::Run } else { Next::KeepSleeping }
             }
         }
     }
@@ -108,7 +108,7 @@ impl Engine {
             (Some(unmet), _) => Some((RestartAnswer::ConditionsNotMet, unmet.to_owned())),
             (None, Some(job)) => Some((RestartAnswer::Busy(job.name().to_owned()), format!("{} is in progress", job.name()))),
             (None, None) => {
-                unstartable(&self.state, &server, self.is_paused()).map(|reason| (RestartAnswer::StaysOut(reason), reason.to_owned()))
+                start_refusal(&self.state, &server, self.is_paused()).map(|reason| (RestartAnswer::StaysOut(reason), reason.to_owned()))
             }
         }
     }
@@ -154,7 +154,7 @@ impl Engine {
     }
 
     /// Applies the configuration of a loaded view: global settings immediately, the others after the cycle.
-    pub(super) fn take_config(&mut self, view: &ClusterView) {
+    pub(super) fn adopt_config(&mut self, view: &ClusterView) {
         let Some(DynamicConfig { revision, data: Some(document) }) = &view.config else {
             return;
         };
@@ -185,7 +185,7 @@ impl Engine {
     fn adopt_settings(&mut self, settings: Arc<EffectiveSettings>) {
         self.report(Event::TtlChanging(settings.global.ttl));
         if self.state.lease().is_some() {
-            self.guard_lease();
+            self.update_lease_guards();
             self.publish();
         }
         self.dcs.set_timing(settings.global.timing());

@@ -13,9 +13,9 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use super::fence::Fence;
-use super::polling::PEER;
+use super::polling::PEER_TIMEOUT;
 use super::renewal::Attempt;
-use super::{Engine, STORE_ELECTION};
+use super::{Engine, STORE_ELECTION_TIME};
 use crate::decide::events::Event;
 use crate::decide::failsafe;
 use crate::decide::state::action::Answer;
@@ -44,7 +44,7 @@ impl SharedExclusion {
 }
 
 /// Returns how a finished lock acquisition affects failsafe requests.
-pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Settled {
+pub(super) fn acquisition_outcome(outcome: &Result<Acquisition, Error>) -> Settled {
     match outcome {
         Ok(Acquisition::Won(lease)) => Settled::Ours(*lease),
         Ok(Acquisition::Lost(_)) => Settled::NotOurs,
@@ -59,12 +59,12 @@ impl Engine {
     }
 
     /// Obtains permission to request the lock from the store. Returns the promise that forbids it, if any.
-    pub(super) fn begin(&self, wanted: Wanted) -> Result<Request, Promise> {
+    pub(super) fn begin_lock_request(&self, wanted: Wanted) -> Result<Request, Promise> {
         self.guards.exclusion.lock().begin(wanted, self.settings.global.ttl, self.clock.now())
     }
 
     /// Returns the leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
-    pub(super) fn store_must_answer_by(&self) -> Option<Moment> {
+    pub(super) fn store_call_limit(&self) -> Option<Moment> {
         let stop_at = self.stop_at()?;
         // Time is reserved even if the failsafe map lists no other member, because member keys expire when the store is slow.
         if !self.settings.global.failsafe_mode || self.state.failsafe().targets(&self.me).is_none() {
@@ -72,21 +72,23 @@ impl Engine {
         }
         // With a short lease the store gets half of the remaining time, or up to two thirds so that it can elect its own leader.
         let left = stop_at.saturating_since(self.schedule.cycle_started);
-        Some(stop_at.saturating_sub(FAILSAFE_CHECK_RESERVE.min(left.saturating_sub(STORE_ELECTION).clamp(left / 3, left / 2))))
+        Some(stop_at.saturating_sub(FAILSAFE_CHECK_RESERVE.min(left.saturating_sub(STORE_ELECTION_TIME).clamp(left / 3, left / 2))))
     }
 
     /// Sends a failsafe request to all other members, waiting at most until this server must be stopped.
     ///
     /// The store's deadline was shortened to leave time for this request. If a member rejects it or is slow, the store gets the rest of
     /// `retry_timeout`: one failed host can both trigger an election in the store and make a member unreachable.
-    pub(super) async fn ask_for_word(&mut self, appeal: &Appeal) -> Answer {
+    pub(super) async fn run_failsafe_check(&mut self, appeal: &Appeal) -> Answer {
         self.send_failsafe_request(appeal, self.schedule.cycle_started + self.settings.global.retry_timeout).await
     }
 
     /// Sends a failsafe request after a renewal has failed in the middle of other work. Returns whether the lease was extended.
     pub(super) async fn extend_without_store(&mut self) -> bool {
         let server = self.current_server().filter(|_| !self.operation.suspended && self.stop_at().is_some());
-        let Some(appeal) = server.and_then(|server| failsafe::appeal(&self.state, &self.settings.global, &self.me, &server)) else {
+        let Some(appeal) =
+            server.and_then(|server| failsafe::request_between_decisions(&self.state, &self.settings.global, &self.me, &server))
+        else {
             return false;
         };
         let before = self.state.lease();
@@ -96,7 +98,7 @@ impl Engine {
             tracing::warn!("the store is slow: continuing as the leader because failsafe mode is enabled and all members are accessible");
             self.store.is_lease_extended = true;
             self.report(Event::FailsafeAcknowledged(extension));
-            self.guard_lease();
+            self.update_lease_guards();
             self.publish();
         }
         self.state.lease() != before
@@ -107,7 +109,7 @@ impl Engine {
         let known = self.state.lease();
         let started = self.clock.now();
         // A primary without a lease, such as a manually promoted one, may be a second primary while it waits.
-        let budget = known.map_or(PEER.min(self.settings.global.retry_timeout), |lease| {
+        let budget = known.map_or(PEER_TIMEOUT.min(self.settings.global.retry_timeout), |lease| {
             let left = Fence::stop_at(lease).saturating_since(started);
             // After a rejection, leave time for a clean shutdown that ships all WAL to the standbys.
             left.saturating_sub(SHUTDOWN_RESERVE.min(left / 4))
@@ -163,7 +165,7 @@ impl Engine {
         // A failsafe request during the write must reach the new members too.
         self.report(Event::FailsafeWritten(map.clone(), false));
         let dcs = Arc::clone(&self.dcs);
-        let outcome = self.writing(dcs.write_failsafe(&map, self.short_write())).await;
+        let outcome = self.write_while_renewing(dcs.write_failsafe(&map, self.short_write())).await;
         if let Err(error) = &outcome {
             tracing::error!("could not write the failsafe member list to the store: {}", error.chain());
         }

@@ -5,7 +5,7 @@
 
 mod confirm;
 mod demote;
-mod give_up;
+mod discarded_wal;
 mod slots;
 mod switchover;
 mod tasks;
@@ -78,7 +78,7 @@ pub(super) enum TaskEvent {
     /// A switchover is aborted for this reason. The reply is whether this node may run as the primary.
     AbortSwitchover(FailoverRequest, String, oneshot::Sender<bool>),
     /// This node is about to stop and must leave the synchronous set. The reply is whether that was published.
-    LeaveDuty(oneshot::Sender<bool>),
+    LeaveSyncSet(oneshot::Sender<bool>),
     /// A journal record.
     Note(Record),
     /// The WAL that a rewind to the named node discards has been reported, and saved if configured.
@@ -93,7 +93,7 @@ pub(super) enum TaskEvent {
 
 /// The resources that a task may use.
 #[derive(Clone, Debug)]
-pub(super) struct Tools {
+pub(super) struct TaskContext {
     pub(super) me: dcs_core::model::MemberName,
     pub(super) dcs: Arc<dyn Dcs>,
     pub(super) postgres: Arc<dyn Postgres>,
@@ -130,7 +130,7 @@ impl Engine {
         self.tasks.workers.wal_probe.abandon();
         let cancel = CancelSource::new();
         let (done, ended) = watch::channel(false);
-        let tools = Tools {
+        let tools = TaskContext {
             me: self.me.clone(),
             dcs: Arc::clone(&self.dcs),
             postgres: Arc::clone(&self.postgres),
@@ -163,7 +163,7 @@ impl Engine {
         drop(tokio::spawn(async move {
             let result = tools.run_to_end(task).await;
             // Queue the result before signalling the end, so that no other task starts in between.
-            tools.tell(TaskEvent::Ended(result)).await;
+            tools.send_event(TaskEvent::Ended(result)).await;
             done.send_replace(true);
         }));
         true
@@ -175,7 +175,7 @@ impl Engine {
         if let Some(reason) = stop::refusal(self.is_paused(), task) {
             // The requester may be gone.
             let _ = reply.send(Err(StopError::Refused(reason)));
-            return Next::SleepOn;
+            return Next::KeepSleeping;
         }
         if self.tasks.job.is_none() {
             self.start_task(Task::Stop, None);
@@ -249,7 +249,7 @@ impl Engine {
     }
 
     fn finish_job(&mut self, response: RestartAnswer) {
-        self.off_duty = false;
+        self.is_leaving_sync_set = false;
         if let Some(reply) = self.tasks.job.take().and_then(|job| job.reply) {
             // The requester may be gone.
             let _ = reply.send(response);
@@ -286,7 +286,7 @@ impl Engine {
     pub(super) async fn on_task_event(&mut self, job_number: u64, event: TaskEvent) -> Next {
         let Some(job) = self.tasks.job.as_mut().filter(|job| job.number == job_number) else {
             tracing::debug!(?event, "ignoring an event from a finished task");
-            return Next::SleepOn;
+            return Next::KeepSleeping;
         };
         match event {
             TaskEvent::ConfirmElection(reply) => {
@@ -309,8 +309,8 @@ impl Engine {
                     self.touch_member().await;
                 }
             }
-            TaskEvent::LeaveDuty(reply) => {
-                self.off_duty = true;
+            TaskEvent::LeaveSyncSet(reply) => {
+                self.is_leaving_sync_set = true;
                 let published = self.touch_member().await;
                 self.publish();
                 let _ = reply.send(published);
@@ -322,7 +322,7 @@ impl Engine {
                     _ => Err(StopError::Failed(job.cause.clone().unwrap_or_default())),
                 };
                 let cause = job.cause.take().map(|cause| format!(": {cause}")).unwrap_or_default();
-                let record = Record::new(Rule::TaskEnded, format!("{}: {}{cause}", job.name, result.in_words()));
+                let record = Record::new(Rule::TaskEnded, format!("{}: {}{cause}", job.name, result.journal_text()));
                 self.finish_job(match &result {
                     TaskResult::Start(StartOutcome::Running) => RestartAnswer::Restarted,
                     TaskResult::Start(StartOutcome::StillStarting) => RestartAnswer::StillStarting,
@@ -336,10 +336,10 @@ impl Engine {
                 for reply in stop_replies {
                     let _ = reply.send(stopped.clone());
                 }
-                return if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::SleepOn };
+                return if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::KeepSleeping };
             }
         }
-        Next::SleepOn
+        Next::KeepSleeping
     }
 
     /// Removes the data directory after a failed rewind, if a setting requires that. The node is then reinitialized.

@@ -13,9 +13,7 @@
 //! synchronous standby that connects or disconnects. Switchover and failover contain no fixed sleep.
 
 mod act;
-mod answers;
 mod assembly;
-mod chores;
 mod commands;
 mod dead_man;
 mod failsafe;
@@ -30,6 +28,7 @@ mod prober;
 mod publish;
 mod reloads;
 mod renewal;
+mod requests;
 mod rollback;
 mod shutdown;
 mod startup;
@@ -39,6 +38,7 @@ mod sync_monitor;
 #[cfg(test)]
 mod tests;
 mod watchdog;
+mod workers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +69,7 @@ use crate::types::server::LocalState;
 /// Timeout for a write that the next cycle retries.
 const SHORT_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a store may need to elect its own new leader and then renew the lock. With a short lease, this time is reserved first.
-const STORE_ELECTION: Duration = Duration::from_secs(2);
+const STORE_ELECTION_TIME: Duration = Duration::from_secs(2);
 
 /// The dependencies of an engine.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ pub struct Engine {
     exit: Option<ExitReason>,
     shutting_down: bool,
     /// Whether this node is about to stop and must not be a synchronous standby.
-    off_duty: bool,
+    is_leaving_sync_set: bool,
     config: Configuration,
     store: StoreState,
     tasks: Tasks,
@@ -179,7 +179,7 @@ impl Engine {
             self.published.timings.cycles.add(self.clock.now().saturating_since(self.schedule.cycle_started));
             if let Some(exit) = self.exit.take() {
                 tracing::error!(critical = true, "{}", exit.message);
-                let is_clean_exit = self.leave(&exit).await;
+                let is_clean_exit = self.prepare_fatal_exit(&exit).await;
                 return (Ended::Fatal(exit.message), is_clean_exit);
             }
             self.confirm_election();
@@ -205,7 +205,7 @@ impl Engine {
 
     /// Adds a journal record between cycles.
     fn note(&mut self, record: Record) {
-        self.published.journal.take(vec![record], self.clock.wall());
+        self.published.journal.append(vec![record], self.clock.wall());
         self.publish();
     }
 
@@ -240,7 +240,7 @@ impl Engine {
             self.drain_pending_events().await;
             return;
         }
-        self.guard_lease();
+        self.update_lease_guards();
         let mut changes = self.changes.clone();
         loop {
             match self.wait_once(&mut changes).await {
@@ -249,7 +249,7 @@ impl Engine {
                     break;
                 }
                 Next::PeriodOver => break,
-                Next::SleepOn => {}
+                Next::KeepSleeping => {}
             }
         }
         self.changes = changes;
@@ -263,7 +263,7 @@ impl Engine {
         }
         if let Some(ended) = self.config.applying.as_mut().and_then(|applying| applying.now_or_never()) {
             self.config.applying = None;
-            self.settings_are_applied(ended);
+            self.finish_applying_settings(ended);
         }
         while let Ok((job, event)) = self.tasks.events.try_recv() {
             self.on_task_event(job, event).await;
@@ -271,7 +271,7 @@ impl Engine {
         while !self.shutting_down
             && let Ok(command) = self.mailbox.try_recv()
         {
-            self.obey(command).await;
+            self.handle_command(command).await;
         }
         while !self.shutting_down
             && let Ok(reply) = self.stops.try_recv()
@@ -310,7 +310,7 @@ impl Engine {
             // Task events come first: a decision made without them would be based on stale state.
             Some((job, event)) = self.tasks.events.recv() => self.on_task_event(job, event).await,
             command = self.mailbox.recv() => match command {
-                Some(command) => self.obey(command).await,
+                Some(command) => self.handle_command(command).await,
                 None => { self.shutting_down = true; Next::Run }
             },
             Some(reply) = self.stops.recv() => self.request_stop(reply),
@@ -319,21 +319,21 @@ impl Engine {
                 self.tasks.checkpoint = None;
                 self.on_checkpoint(finished);
                 // The next cycle retries after a failure.
-                if finished { Next::Run } else { Next::SleepOn }
+                if finished { Next::Run } else { Next::KeepSleeping }
             }
             ended = joined(self.config.applying.as_mut()) => {
                 self.config.applying = None;
-                self.settings_are_applied(ended);
+                self.finish_applying_settings(ended);
                 // Newer settings may be waiting.
                 Next::Run
             }
-            should_wake = self.tasks.workers.ended() => if should_wake { Next::Run } else { Next::SleepOn },
+            should_wake = self.tasks.workers.ended() => if should_wake { Next::Run } else { Next::KeepSleeping },
             () = postgres.postmaster_ended(), if watch_postmaster => Next::Run,
-            () = self.sync_monitor.has_seen_something() => Next::Run,
+            () = self.sync_monitor.changed() => Next::Run,
             () = self.prober.has_failed(), if !self.store.refused => Next::Run,
             Ok(()) = changes.changed() => {
                 self.publish_change().await;
-                Next::SleepOn
+                Next::KeepSleeping
             }
             wake = dcs.wait(interest, remaining) => match wake {
                 dcs_core::Wake::Changed => Next::Run,
@@ -351,7 +351,7 @@ enum Next {
     /// `loop_wait` is over: run a cycle on the regular schedule.
     PeriodOver,
     /// Keep sleeping.
-    SleepOn,
+    KeepSleeping,
 }
 
 /// Waits for the result of `work`. Never completes if `work` is `None`. Cancel safe.

@@ -9,7 +9,7 @@ use dcs_core::{Deadline, Error, Moment, Renewal};
 
 use super::fence::Fence;
 use super::operation::LockStatus;
-use super::{Engine, STORE_ELECTION};
+use super::{Engine, STORE_ELECTION_TIME};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Answers, Ask};
@@ -52,7 +52,10 @@ impl Engine {
             self.report(Event::StoreWasSlow);
         }
         if let Ok(view) = &view {
-            self.guards.exclusion.lock().discharge(started, |promise| decide::failsafe::is_discharged(promise, &self.state, view));
+            self.guards
+                .exclusion
+                .lock()
+                .end_unneeded_promise(started, |promise| decide::failsafe::is_promise_unneeded(promise, &self.state, view));
         }
         if self.schedule_retry_after_refusal() {
             return;
@@ -75,7 +78,7 @@ impl Engine {
                 Err(requests) => {
                     let is_failsafe_check = requests.iter().any(|ask| matches!(ask, Ask::Word(_)));
                     let before = self.state.lease();
-                    self.answer(requests).await.into_iter().for_each(|(ask, answer)| responses.add(ask, answer));
+                    self.serve_requests(requests).await.into_iter().for_each(|(ask, answer)| responses.add(ask, answer));
                     // The lock was renewed during the failsafe check, so the observed store failure is outdated. Start a new cycle now.
                     if is_failsafe_check && self.state.lease().is_some_and(|lease| Some(lease) != before) {
                         tracing::info!("the store responds again, and the leader lock is renewed");
@@ -93,7 +96,7 @@ impl Engine {
     async fn load_and_renew(&mut self, started: Moment, responses: &mut Answers) -> Result<Arc<ClusterView>, StoreFailed> {
         self.complete_release().await?;
         let view = self.load_view(started).await;
-        self.time_takeover();
+        self.update_takeover_timings();
         let view = self.reclaim_lock(view?).await?;
         if view.leader_name() == Some(&self.me) && self.promise().is_none() {
             let before = self.state.lease();
@@ -119,7 +122,7 @@ impl Engine {
     /// Returns the deadline for a store call: `retry_timeout`, capped for a leader by the time that its lease leaves for store calls.
     pub(super) fn store_deadline(&self) -> Deadline {
         let retry_timeout = self.settings.global.retry_timeout;
-        let budget = match self.store_must_answer_by() {
+        let budget = match self.store_call_limit() {
             Some(limit) => retry_timeout.min(limit.saturating_since(self.clock.now())),
             None => retry_timeout,
         };
@@ -138,7 +141,7 @@ impl Engine {
     /// `retry_timeout` and `limit` is the leader's deadline for store calls.
     pub(super) fn deadline_before_renewal(&self, started: Moment) -> Deadline {
         let retry_timeout = self.settings.global.retry_timeout;
-        let budget = match self.store_must_answer_by() {
+        let budget = match self.store_call_limit() {
             Some(limit) => {
                 let left = limit.saturating_since(started);
                 retry_timeout.min(left.saturating_sub(retry_timeout.min(left / 2)))
@@ -149,7 +152,7 @@ impl Engine {
     }
 
     pub(super) async fn load_view(&mut self, started: Moment) -> Result<Arc<ClusterView>, StoreFailed> {
-        let election = STORE_ELECTION.min(self.store_deadline().remaining()).mul_f64(0.9);
+        let election = STORE_ELECTION_TIME.min(self.store_deadline().remaining()).mul_f64(0.9);
         let loaded = self.load(Deadline::after(self.deadline_before_renewal(started).remaining().max(election))).await;
         loaded.map_err(|error| self.store_failed(&error))
     }
@@ -161,7 +164,7 @@ impl Engine {
     /// a proxy or a starting server, or a reload between two cycles may bring a new password.
     fn schedule_retry_after_refusal(&mut self) -> bool {
         let now = self.clock.now();
-        let left = self.store_must_answer_by().map(|limit| limit.saturating_since(now)).unwrap_or_default();
+        let left = self.store_call_limit().map(|limit| limit.saturating_since(now)).unwrap_or_default();
         let should_retry = self.store.refused && left > self.settings.global.retry_timeout;
         if should_retry {
             tracing::info!("retrying the store request: the lease on the leader lock is still valid");
@@ -171,18 +174,18 @@ impl Engine {
     }
 
     /// Adopts a freshly loaded view. Its configuration applies from this cycle on.
-    pub(super) fn take_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
+    pub(super) fn adopt_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
         self.report_damaged_keys(&view);
         self.peers.expect(&view.members);
-        self.guards.work.see(self.dcs.announcement());
+        self.guards.work.record_token(self.dcs.announcement());
         self.store.view_loaded_at = Some(self.clock.now());
         self.store.last_seen = self.clock.wall().as_second();
         self.store.view = Some(Arc::clone(&view));
         self.published.last_view.send_replace(Some(Arc::clone(&view)));
         if self.operation.suspended {
             // Do not report the view: the rules would mistake keys that describe other data for a store rollback.
-            self.take_config(&view);
+            self.adopt_config(&view);
             self.guards.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
             return view;
         }
@@ -190,7 +193,7 @@ impl Engine {
         let rolled_back = std::mem::replace(&mut self.store.rollbacks, count) != count;
         // After a rollback the same revision may denote another configuration.
         self.config.revision.take_if(|_| rolled_back);
-        self.take_config(&view);
+        self.adopt_config(&view);
         self.report(Event::ViewLoaded(&view, self.dcs.sites(), rolled_back));
         self.guards.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
         view
@@ -230,7 +233,7 @@ impl Engine {
     }
 
     /// Arms the fence for the current lease, or disarms it in maintenance mode, and feeds the watchdog for a new lease.
-    pub(super) fn guard_lease(&mut self) {
+    pub(super) fn update_lease_guards(&mut self) {
         use dcs_core::model::Role;
 
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
@@ -257,7 +260,7 @@ impl Engine {
         // Slots are not managed while the store is unreachable, unless failsafe mode lets the primary continue.
         let with_slots = view.is_ok() || self.settings.global.failsafe_mode;
         let mut deadline = self.within_lease(Deadline::after(OBSERVE_TIMEOUT));
-        if let Some(limit) = self.store_must_answer_by() {
+        if let Some(limit) = self.store_call_limit() {
             // An unhealthy server must not use up the time for the failsafe check.
             deadline = deadline.at_most(limit.saturating_since(self.clock.now()).max(MIN_OBSERVE_TIMEOUT));
         }
@@ -266,7 +269,7 @@ impl Engine {
             deadline = deadline.at_most(MIN_OBSERVE_TIMEOUT);
         }
         let postgres = Arc::clone(&self.postgres);
-        let mut server = self.renewing(postgres.observe(with_slots, deadline)).await;
+        let mut server = self.while_renewing(postgres.observe(with_slots, deadline)).await;
         let member_file = self.apply_membership(&mut server.data_dir, deadline).await;
         self.server = Some(Arc::new(server.clone()));
         self.report(Event::SettingsWithheld(postgres.withheld_settings().into_iter().map(|rejection| rejection.setting).collect()));
@@ -278,11 +281,11 @@ impl Engine {
         }
         let needs_sample = self.settings.global.synchronous_mode != SyncMode::Off && self.lock_is_mine();
         let synchronous = match &server.monitor {
-            Monitor::Primary(_) if needs_sample => self.renewing(postgres.synchronous_replication(deadline)).await,
+            Monitor::Primary(_) if needs_sample => self.while_renewing(postgres.synchronous_replication(deadline)).await,
             _ => None,
         };
         if synchronous.is_some()
-            && let Some(connections) = self.renewing(postgres.replication_connections(deadline)).await
+            && let Some(connections) = self.while_renewing(postgres.replication_connections(deadline)).await
         {
             self.report(Event::ConnectionsRead(connections));
         }
@@ -292,13 +295,13 @@ impl Engine {
         let store_hosts = if has_no_cluster { self.dcs.hosts(self.short_write()).await.unwrap_or(usize::MAX) } else { 0 };
         let settings_pending = !*self.config.settled.borrow();
         let leftover_slots = match &server.monitor {
-            Monitor::Standby(_) if with_slots => self.renewing(postgres.leftover_failover_slots(deadline)).await,
+            Monitor::Standby(_) if with_slots => self.while_renewing(postgres.leftover_failover_slots(deadline)).await,
             _ => Vec::new(),
         };
         let is_absent = |name: &String| server.slots.as_ref().is_some_and(|seen| seen.iter().all(|slot| slot.name != *name));
         let lacks_slot = self.settings.global.slots.iter().any(|(name, entry)| entry.get("plugin").is_some() && is_absent(name));
         let failover_slots = match &server.monitor {
-            Monitor::Primary(_) if lacks_slot => self.renewing(postgres.failover_slots(deadline)).await,
+            Monitor::Primary(_) if lacks_slot => self.while_renewing(postgres.failover_slots(deadline)).await,
             _ => Vec::new(),
         };
         let position = match &server.monitor {
@@ -306,7 +309,7 @@ impl Engine {
             monitor => monitor.lsn(),
         };
         let oldest_wal = match position.filter(|_| server.slots.iter().flatten().any(|slot| slot.logical)) {
-            Some(position) => self.renewing(deadline.bound("pg_wal", postgres.oldest_wal(position))).await.ok().flatten(),
+            Some(position) => self.while_renewing(deadline.bound("pg_wal", postgres.oldest_wal(position))).await.ok().flatten(),
             None => None,
         };
         let watchdog = self.guards.watchdog.observe().await;
@@ -363,7 +366,7 @@ impl Engine {
             return None;
         }
         let source = Arc::clone(&self.source);
-        let reason = match self.renewing(deadline.bound("the member file", source.membership())).await {
+        let reason = match self.while_renewing(deadline.bound("the member file", source.membership())).await {
             Ok(Membership::Unrecorded) => return None,
             Ok(Membership::Recorded(file)) => return Some(file),
             Ok(Membership::VolumeMissing(reason)) => reason,
@@ -376,7 +379,7 @@ impl Engine {
     async fn rewind_policy(&mut self, settings: &EffectiveSettings) -> RewindPolicy {
         let (postgresql, postgres) = (&settings.postgresql, Arc::clone(&self.postgres));
         RewindPolicy {
-            can_rewind: postgresql.use_pg_rewind && self.renewing(postgres.can_rewind()).await,
+            can_rewind: postgresql.use_pg_rewind && self.while_renewing(postgres.can_rewind()).await,
             rebuild_diverged: postgresql.remove_data_directory_on_diverged_timelines,
         }
     }

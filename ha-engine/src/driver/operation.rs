@@ -73,7 +73,7 @@ impl Engine {
     pub(super) async fn load(&mut self, deadline: Deadline) -> Result<Arc<ClusterView>, Error> {
         let (view, key) = self.dcs.load_with_operation(deadline).await?;
         self.adopt_record(&key, &view);
-        Ok(self.take_view(view))
+        Ok(self.adopt_view(view))
     }
 
     fn adopt_record(&mut self, key: &OperationKey, view: &ClusterView) {

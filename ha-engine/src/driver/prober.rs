@@ -111,7 +111,7 @@ impl Engine {
         let verdicts = if self.lock_is_mine() && (health.is_failed() || health.storage_stalled || health.fails_logins) {
             let others = self.store.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
             let targets: Vec<_> = others.filter_map(target).collect();
-            let responses = self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
+            let responses = self.while_renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
             // An agent that does not respond may be stalled too.
             responses.map(|responses| targets.into_iter().map(|target| (target.name, Level::Degraded)).chain(responses).collect())
         } else {

@@ -36,7 +36,7 @@ impl Engine {
         self.mark_if_parked(&mut record);
         self.publish_promise_record(&mut record);
         let dcs = Arc::clone(&self.dcs);
-        if let Err(error) = self.writing(dcs.touch_member(&record, self.short_write())).await {
+        if let Err(error) = self.write_while_renewing(dcs.touch_member(&record, self.short_write())).await {
             tracing::warn!("could not publish the member key: {}", error.chain());
             return false;
         }
@@ -46,7 +46,7 @@ impl Engine {
 
     /// Returns the configured tags, plus those that announce that this node is leaving the synchronous set.
     fn effective_tags(&self) -> Tags {
-        if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() }
+        if self.is_leaving_sync_set { handoff::with_nosync_tags(&self.settings.tags) } else { self.settings.tags.clone() }
     }
 
     /// Returns the last observation of the server, updated with its current local state.
@@ -124,17 +124,17 @@ impl Engine {
 
     /// Publishes the snapshot and the member key immediately, for example after a task has changed the server's state or role.
     pub(super) async fn publish_change(&mut self) {
-        self.guard_lease();
-        self.time_takeover();
+        self.update_lease_guards();
+        self.update_takeover_timings();
         self.publish();
         self.touch_member().await;
     }
 
     /// Updates the timings of a takeover by this node.
-    pub(super) fn time_takeover(&mut self) {
+    pub(super) fn update_takeover_timings(&mut self) {
         let now = self.clock.now();
         let unlocked = self.store.view.as_ref().is_some_and(|view| view.is_unlocked());
         let leads = self.state.leads(now);
-        self.published.timings.see(now, unlocked, leads, self.postgres.local().role);
+        self.published.timings.observe(now, unlocked, leads, self.postgres.local().role);
     }
 }

@@ -51,7 +51,7 @@ impl Engine {
 
     /// Renews `leader` in the store, unless a failsafe promise forbids it.
     async fn request_renewal(&self, leader: &Leader, deadline: Deadline) -> Result<Renewal, Error> {
-        let Ok(request) = self.begin(Wanted::Again) else { return Ok(Renewal::Lost) };
+        let Ok(request) = self.begin_lock_request(Wanted::Again) else { return Ok(Renewal::Lost) };
         let outcome = self.dcs.renew_leader(leader, deadline).await;
         let settled = match &outcome {
             Ok(Renewal::Renewed(lease)) if lease.is_valid(self.clock.now()) => Settled::Ours(*lease),
@@ -79,7 +79,7 @@ impl Engine {
                 self.guards.work.cancel();
             }
             self.report(Event::LockRenewed(*lease, is_unbroken));
-            self.guard_lease();
+            self.update_lease_guards();
             self.publish();
         }
         outcome
@@ -126,7 +126,7 @@ impl Engine {
     }
 
     /// Waits for `work`, which must not write to the store, and keeps the lease meanwhile.
-    pub(super) async fn renewing<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn while_renewing<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         match self.keep_lease_during(work.as_mut(), Self::next_renewal_in_cycle).await {
             Some(done) => done,
@@ -136,7 +136,7 @@ impl Engine {
 
     /// Waits for a write to any key but the lock, and keeps the lease meanwhile. If the renewal fails, abandons the write, because the next
     /// cycle needs the rest of the lease.
-    pub(super) async fn writing<T>(&mut self, write: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub(super) async fn write_while_renewing<T>(&mut self, write: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         // A shutdown renews the lock itself, and may have stopped doing so on purpose.
         if self.shutting_down {
             return write.await;

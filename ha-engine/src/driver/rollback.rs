@@ -9,7 +9,7 @@ use dcs_core::model::ClusterView;
 use dcs_core::{Acquisition, Deadline};
 
 use super::Engine;
-use super::polling::PEER;
+use super::polling::PEER_TIMEOUT;
 use crate::decide::election::rollback;
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
@@ -30,7 +30,7 @@ impl Engine {
             return Ok(view);
         }
         let holder: Vec<_> = view.leader_member().and_then(target).into_iter().collect();
-        let reports = self.peers.reports(&holder, self.store_deadline().at_most(PEER)).await;
+        let reports = self.peers.reports(&holder, self.store_deadline().at_most(PEER_TIMEOUT)).await;
         let own = self.server.as_ref().and_then(|server| rollback::primary_timeline(&server.monitor));
         if !rollback::may_reclaim(own, &view, &reports) {
             return Ok(view);
@@ -39,7 +39,7 @@ impl Engine {
             tracing::warn!("deleting the leader lock of {}, which the store rollback has brought back", stale.name);
             self.dcs.evict_leader(stale, self.store_deadline()).await.map_err(|error| self.store_failed(&error))?;
         }
-        match self.answer(vec![Ask::AcquireLock]).await.pop() {
+        match self.serve_requests(vec![Ask::AcquireLock]).await.pop() {
             Some((_, Answer::Acquisition(Ok(Acquisition::Won(_))))) => {
                 self.note(Record::new(Rule::StoreRepaired, "this primary took its leader lock back after a store rollback"));
             }
@@ -95,7 +95,7 @@ impl Engine {
             postgres.write_store_marker(marker.to_text()).await
         };
         let deadline = self.within_lease(self.short_write());
-        match self.renewing(deadline.bound("write the store marker", write)).await {
+        match self.while_renewing(deadline.bound("write the store marker", write)).await {
             Ok(Ok(())) => self.store.saved_marker = Some(marker),
             Ok(Err(error)) => tracing::warn!("{error}"),
             Err(timed_out) => tracing::warn!("{timed_out}"),

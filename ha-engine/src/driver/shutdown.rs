@@ -8,7 +8,7 @@ use dcs_core::{Deadline, Renewal};
 
 use super::Engine;
 use super::handle::Command;
-use super::polling::{INTERVAL, PEER};
+use super::polling::{MAX_POLL_INTERVAL, PEER_TIMEOUT};
 use super::step_down::{Cause, Event, Order, Progress, Request, StepDown};
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
@@ -17,7 +17,7 @@ use crate::decide::state::action::{AtExit, ExitReason};
 
 impl Engine {
     /// Prepares the exit after a fatal error, and stops PostgreSQL if the reason requires it. Returns `false` if that stop has failed.
-    pub(super) async fn leave(&mut self, exit: &ExitReason) -> bool {
+    pub(super) async fn prepare_fatal_exit(&mut self, exit: &ExitReason) -> bool {
         match exit.postgres {
             AtExit::GoesOn => {
                 self.disarm_for_exit().await;
@@ -45,7 +45,7 @@ impl Engine {
             return self.abandon_bootstrap().await;
         }
         if !holds_lock {
-            self.leave_sync_duty().await;
+            self.leave_sync_set().await;
         }
         if !self.stop_for_exit(holds_lock).await.has_stopped() {
             let watchdog = if self.guards.watchdog.is_running() { " Leaving watchdog running." } else { "" };
@@ -61,7 +61,7 @@ impl Engine {
         let mut running = self.executor().begin(Order { holds_lock, ..Cause::Shutdown.into() });
         let view = self.store.view.clone();
         let granted = self.state.lease().map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
-        let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(INTERVAL));
+        let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(MAX_POLL_INTERVAL));
         let mut renews = holds_lock;
         let mut health = self.prober.subscribe();
         let began = self.clock.now();
@@ -138,7 +138,7 @@ impl Engine {
         let Some(view) = &self.store.view else { return false };
         let election = Election::new(view, &self.settings.global, &self.settings.scope);
         let successors = Successors::of(election, &self.me, self.timeline_as_primary(), None);
-        let reports = self.peers.reports(&successors.targets, Deadline::after(PEER)).await;
+        let reports = self.peers.reports(&successors.targets, Deadline::after(PEER_TIMEOUT)).await;
         successors.ready(&reports, successors.election.last_lsn).iter().any(|name| self.state.is_peer_healthy(name))
     }
 
@@ -167,7 +167,7 @@ impl Engine {
         let deadline = Deadline::after(self.settings.global.retry_timeout);
         let server = self.postgres.observe(false, deadline).await;
         self.server = Some(Arc::new(server));
-        self.off_duty = false;
+        self.is_leaving_sync_set = false;
         self.touch_member().await;
     }
 }

@@ -10,7 +10,7 @@ use super::step_down::{Cause, Order};
 use crate::cancel::Cancel;
 use crate::decide::events::Event;
 use crate::decide::fencing::abandoned;
-use crate::decide::plan_nobody;
+use crate::decide::plan_without_upstream;
 use crate::types::observation::PeerTarget;
 use crate::types::server::StopHook;
 use crate::types::sync_names::PLACEHOLDER;
@@ -140,7 +140,7 @@ impl Engine {
         self.report(Event::AbandonedPrimaryStopped);
         self.save_marker_before_task(&server).await;
         if !self.is_suspended() {
-            self.postgres.follow(&plan_nobody(), false, None, &Cancel::never()).await;
+            self.postgres.follow(&plan_without_upstream(), false, None, &Cancel::never()).await;
         }
         true
     }

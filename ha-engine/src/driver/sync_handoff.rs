@@ -6,7 +6,7 @@ use dcs_core::model::MemberName;
 use dcs_core::{Dcs, Deadline, Interest};
 
 use super::Engine;
-use super::jobs::{TaskEvent, Tools};
+use super::jobs::{TaskContext, TaskEvent};
 use crate::cancel::Cancel;
 use crate::decide::sync::handoff::{self, Data};
 use crate::settings::{GlobalConfig, SyncMode};
@@ -28,7 +28,7 @@ async fn wait_for_release(dcs: &dyn Dcs, me: &MemberName, limit: Duration, cance
     let mut has_logged = false;
     while !deadline.has_passed() && !cancel.is_cancelled() {
         match dcs.load(deadline).await {
-            Ok(view) if handoff::has_duty(&view, me) => {}
+            Ok(view) if handoff::is_synchronous_standby(&view, me) => {}
             _ => return,
         }
         if !std::mem::replace(&mut has_logged, true) {
@@ -47,9 +47,9 @@ fn log_publish_failure() {
     tracing::warn!("Updating member state failed, skipping synchronous standby disable");
 }
 
-impl Tools {
+impl TaskContext {
     /// Leaves the synchronous set before a task stops this standby: announces that in the member key, and waits for the leader.
-    pub(super) async fn leave_sync_duty(&self, data: Data) {
+    pub(super) async fn leave_sync_set(&self, data: Data) {
         let global = &self.settings.global;
         let should_announce = |view| handoff::should_announce(global, &self.settings.tags, view, &self.me);
         if !should_announce(None) {
@@ -62,14 +62,14 @@ impl Tools {
         if data == Data::Kept && view.as_ref().is_some_and(|view| handoff::stays_listed(global, view, &self.me)) {
             return;
         }
-        if self.request(TaskEvent::LeaveDuty).await != Some(true) {
+        if self.request(TaskEvent::LeaveSyncSet).await != Some(true) {
             return log_publish_failure();
         }
         wait_for_release(&*self.dcs, &self.me, release_timeout(global), &self.cancel).await;
     }
 
     /// Whether this node and the leader may hold the only copies of some commits. Also true if that is unknown.
-    pub(super) async fn may_be_needed(&self) -> bool {
+    pub(super) async fn may_hold_only_copy(&self) -> bool {
         let global = &self.settings.global;
         let view = self.dcs.load(Deadline::after(global.retry_timeout));
         global.synchronous_mode != SyncMode::Off && view.await.ok().is_none_or(|view| handoff::may_be_needed(&view, &self.me))
@@ -78,7 +78,7 @@ impl Tools {
 
 impl Engine {
     /// Leaves the synchronous set before the agent exits.
-    pub(super) async fn leave_sync_duty(&mut self) {
+    pub(super) async fn leave_sync_set(&mut self) {
         let global = &self.settings.global;
         let limit = release_timeout(global);
         if !handoff::should_announce(global, &self.settings.tags, self.store.view.as_deref(), &self.me) {
@@ -91,7 +91,7 @@ impl Engine {
         {
             return;
         }
-        self.off_duty = true;
+        self.is_leaving_sync_set = true;
         if !self.touch_member().await {
             return log_publish_failure();
         }

@@ -57,7 +57,7 @@ impl SyncMonitor {
     /// # Cancel safety
     ///
     /// Dropping the future loses no notification.
-    pub(super) async fn has_seen_something(&mut self) {
+    pub(super) async fn changed(&mut self) {
         if self.wakes.recv().await.is_none() {
             std::future::pending().await
         }

@@ -30,7 +30,7 @@ enum Request {
 
 /// The loop's handle to the watchdog task. The task ends when the last handle is dropped, and does not close an open device.
 #[derive(Clone, Debug)]
-pub(super) struct Keeper {
+pub(super) struct WatchdogHandle {
     requests: mpsc::Sender<Request>,
     plan: Arc<watch::Sender<WatchdogPlan>>,
     running: watch::Receiver<bool>,
@@ -38,7 +38,7 @@ pub(super) struct Keeper {
     fed_for: Moment,
 }
 
-impl Keeper {
+impl WatchdogHandle {
     /// Starts the task, with no device open.
     pub(super) fn start(clock: Arc<dyn Clock>, device: Arc<dyn Watchdog>, settings: &EffectiveSettings) -> Self {
         let (requests, received) = mpsc::channel(QUEUE_CAPACITY);

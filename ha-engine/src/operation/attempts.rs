@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use tokio::time::Instant;
 
-use super::catch_up::{Limit, STANDBY};
+use super::catch_up::{Limit, STANDBY_TIMEOUT};
 use super::disk::Work;
 use super::next::Attempt;
 use super::runner::Session;
@@ -93,7 +93,7 @@ impl Operator {
             Request::Upgrade { .. } | Request::Rehearse {} => false,
         };
         if keeps_former_data {
-            let former = self.disk.former(operation.id).await;
+            let former = self.disk.former_data_path(operation.id).await;
             found.notes.push(format!("{} keeps its former data in {} until you remove them", self.me(), former.display()));
         }
         let report = |operation: &mut Operation| {
@@ -136,7 +136,7 @@ impl Operator {
 
     async fn stop_primary(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
-        let limit = Limit::WithoutProgress(STANDBY + self.config().drain().drain_timeout);
+        let limit = Limit::WithoutProgress(STANDBY_TIMEOUT + self.config().drain().drain_timeout);
         let has_drained = |stored: &Operation, name: &str| stored.members.get(name) != Some(&Progress::Prepared);
         if let Some(late) = self.await_standbys(limit, work, has_drained).await?.first() {
             bail!("the agent of {late} does not respond");
@@ -164,7 +164,7 @@ impl Operator {
     async fn stop_standby(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
         // The previous agent process may have begun to link.
-        if self.disk.ledger().bars_start() {
+        if self.disk.ledger().forbids_start() {
             self.disk.undo(None, work).await?;
         }
         self.disk.begin(operation.id).await?;
@@ -196,9 +196,9 @@ impl Operator {
                 None => true,
             };
             let limit = match &operation.bundle {
-                Some(bundle) => Limit::WithoutProgress(STANDBY + Duration::from_secs(bundle.bytes / MIN_LINK_RATE)),
+                Some(bundle) => Limit::WithoutProgress(STANDBY_TIMEOUT + Duration::from_secs(bundle.bytes / MIN_LINK_RATE)),
                 // After a restore every standby is cloned anyway, so waiting for its shutdown does not justify a longer outage.
-                None => Limit::InAll(STANDBY),
+                None => Limit::Total(STANDBY_TIMEOUT),
             };
             self.await_standbys(limit, work, is_done).await?;
         } else {

@@ -18,14 +18,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::disk::Work;
-use super::runner::URGENT;
+use super::runner::URGENT_POLL;
 use super::{Loaded, Operator, checkpoint, until_cancelled};
 use crate::cancel::Cancel;
 use crate::stall::Stall;
 use crate::types::operation::Operation;
 
 /// How long the coordinator waits for standbys whose agents respond but report no progress.
-pub(super) const STANDBY: Duration = Duration::from_secs(60);
+pub(super) const STANDBY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval between two probes of a late standby's agent. After two failures the coordinator stops waiting.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ const MAX_ROUNDS: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Limit {
     WithoutProgress(Duration),
-    InAll(Duration),
+    Total(Duration),
 }
 
 impl Operator {
@@ -72,7 +72,7 @@ impl Operator {
         };
         self.update(operation.id, work.cancel, begin).await?;
         let is_done = |stored: &Operation, name: &str| !stored.catch_up.awaits(name);
-        match self.await_standbys(Limit::WithoutProgress(STANDBY), work, is_done).await?.first() {
+        match self.await_standbys(Limit::WithoutProgress(STANDBY_TIMEOUT), work, is_done).await?.first() {
             Some(late) if operation.request.is_upgrade() => bail!("the agent of {late} does not respond, or makes no progress"),
             _ => Ok(()),
         }
@@ -94,7 +94,7 @@ impl Operator {
     /// Runs a checkpoint or a restartpoint. The outer error reports a cancellation, and the inner error a stall.
     pub(super) async fn flush_buffers(&self, cancel: &Cancel) -> Result<Result<()>> {
         let postgres = &*self.engine.postgres;
-        let flush = checkpoint::while_progressing(postgres, |text| self.disk.say(text), postgres.flush_buffers(None));
+        let flush = checkpoint::while_progressing(postgres, |text| self.disk.set_progress(text), postgres.flush_buffers(None));
         Ok(until_cancelled(cancel, flush).await?.map(drop))
     }
 
@@ -105,7 +105,7 @@ impl Operator {
         work: Work<'_>,
         is_done: impl Fn(&Operation, &str) -> bool + Sync,
     ) -> Result<Vec<String>> {
-        let (Limit::WithoutProgress(timeout) | Limit::InAll(timeout)) = limit;
+        let (Limit::WithoutProgress(timeout) | Limit::Total(timeout)) = limit;
         let mut stall = Stall::new(timeout);
         let mut next_probe = Deadline::after(PROBE_INTERVAL);
         let mut failures = 0;
@@ -128,7 +128,7 @@ impl Operator {
             if failures >= 2 || stall.has_stalled(progress) {
                 return Ok(late);
             }
-            until_cancelled(work.cancel, sleep(URGENT)).await?;
+            until_cancelled(work.cancel, sleep(URGENT_POLL)).await?;
         }
     }
 
@@ -141,7 +141,7 @@ impl Operator {
             }
         }
         let described = |name: &String| activities.get(name).map_or_else(|| name.clone(), |text| format!("{name} ({text})"));
-        self.disk.say(format!("waiting for {}", Vec::from_iter(late.iter().map(described)).join(", ")));
+        self.disk.set_progress(format!("waiting for {}", Vec::from_iter(late.iter().map(described)).join(", ")));
     }
 }
 

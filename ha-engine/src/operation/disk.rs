@@ -47,7 +47,7 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     async fn progress(&self) -> Option<String>;
 
     /// Sets the progress text. The coordinator treats each change of a standby's text as progress.
-    fn say(&self, text: String);
+    fn set_progress(&self, text: String);
 
     /// Clears the progress text. Called at the end of each step.
     fn clear_progress(&self);
@@ -65,7 +65,7 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     async fn page_format(&self, work: Work<'_>) -> Result<PageFormat>;
 
     /// Returns the path at which the operation `id` keeps this node's former data.
-    async fn former(&self, id: u64) -> PathBuf;
+    async fn former_data_path(&self, id: u64) -> PathBuf;
 
     /// Whether the running primary has unlogged tables. Also `true` if that cannot be determined.
     async fn has_unlogged_tables(&self) -> bool;
@@ -137,7 +137,7 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     async fn run_hook(&self, from: u32, to: u32, work: Work<'_>) -> Result<()>;
 
     /// Terminates the programs of an interrupted step.
-    async fn sweep(&self) -> Result<()>;
+    async fn kill_leftovers(&self) -> Result<()>;
 
     /// Restores the old data. Also switches the archive back if that data still belongs to the cluster `system_id`.
     async fn undo(&self, system_id: Option<&str>, work: Work<'_>) -> Result<()>;
@@ -171,5 +171,5 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     async fn analyze(&self, major: u32) -> Option<String>;
 
     /// Closes the stage: completes committed renames, and removes the temporary files.
-    async fn tidy(&self) -> Result<()>;
+    async fn clean_up(&self) -> Result<()>;
 }

@@ -155,10 +155,10 @@ impl Operator {
         if let Some(repository) = &settings.repository {
             let _ = node.pgbackrest(repository).await;
         }
-        Ok(Self { node: Some(Arc::clone(&node)), ..Self::on(node, engine, host) })
+        Ok(Self { node: Some(Arc::clone(&node)), ..Self::with_disk(node, engine, host) })
     }
 
-    fn on<D: Disk + backup_tool::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+    fn with_disk<D: Disk + backup_tool::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
         let backups = Arc::clone(&disk);
         change_gate(&engine.gate, |gate| copy_ledger_to_gate(&*disk, gate));
         let hold = runner::Hold::default();
@@ -193,7 +193,7 @@ impl Operator {
         Deadline::after(self.engine.snapshot().settings.global.retry_timeout)
     }
 
-    fn tell_engine(&self, change: impl FnOnce(&mut Gate)) {
+    fn update_gate(&self, change: impl FnOnce(&mut Gate)) {
         if change_gate(&self.engine.gate, change) {
             self.engine.wake();
         }
@@ -201,12 +201,12 @@ impl Operator {
 
     /// Passes the ledger to the engine. This also ends a step's [suspension](Self::suspend), unless the ledger forbids a start.
     fn publish_ledger(&self) {
-        self.tell_engine(|gate| copy_ledger_to_gate(&*self.disk, gate));
+        self.update_gate(|gate| copy_ledger_to_gate(&*self.disk, gate));
     }
 
     /// Asks the engine to suspend itself, and waits until the running step has exclusive control of the server.
     async fn suspend(&self, cancel: &Cancel) -> Result<()> {
-        self.tell_engine(|gate| gate.is_wanted = true);
+        self.update_gate(|gate| gate.is_wanted = true);
         let mut gate = self.engine.gate.subscribe();
         until_cancelled(cancel, async { drop(gate.wait_for(|gate| gate.is_granted).await) }).await
     }
@@ -269,7 +269,7 @@ impl Operator {
 fn copy_ledger_to_gate(disk: &dyn Disk, gate: &mut Gate) {
     let ledger = disk.ledger();
     gate.applied = Some(ledger.applied);
-    gate.is_wanted = ledger.bars_start();
+    gate.is_wanted = ledger.forbids_start();
     gate.is_parked = ledger.parked;
 }
 

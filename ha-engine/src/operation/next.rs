@@ -25,10 +25,10 @@ pub(super) enum Step {
     Supersede,
     RemoveSuperseded,
     SetAside,
-    Open,
+    AdmitStandbys,
     Release,
     Analyze,
-    Tidy,
+    CleanUp,
     Finish,
 }
 
@@ -71,10 +71,10 @@ impl fmt::Display for Step {
             Self::Supersede => "making way for a clone",
             Self::RemoveSuperseded => "removing the former data, because the clone is complete",
             Self::SetAside => "renaming the former data for a clone",
-            Self::Open => "admitting the standbys",
+            Self::AdmitStandbys => "admitting the standbys",
             Self::Release => "releasing the clients",
             Self::Analyze => "collecting statistics",
-            Self::Tidy => "cleaning up",
+            Self::CleanUp => "cleaning up",
             Self::Finish => "finished on this node",
         })
     }
@@ -124,7 +124,7 @@ impl Facts<'_> {
     }
 
     fn reflects_cutover(&self) -> bool {
-        !must_settle(self.record, self.ledger)
+        !must_apply_cutover(self.record, self.ledger)
     }
 
     /// Returns the first of `attempts` that this process has not tried.
@@ -134,7 +134,7 @@ impl Facts<'_> {
 }
 
 /// Whether the data directory may not reflect the last cutover.
-pub(super) fn must_settle(record: &Record, ledger: &Ledger) -> bool {
+pub(super) fn must_apply_cutover(record: &Record, ledger: &Ledger) -> bool {
     ledger.parked || record.cutover_after(ledger.applied).is_some()
 }
 
@@ -162,8 +162,8 @@ fn step_to_close_stage(facts: &Facts<'_>) -> Option<Step> {
         Outcome::Open if facts.fate_in(stage.id) == Some(Fate::Installed) => None,
         // The operation was rolled back, or committed without this node.
         Outcome::Open => Some(Step::Undo),
-        Outcome::Undone => Some(Step::Tidy),
-        Outcome::Committed if facts.ledger.parked || phase.has_ended() => Some(Step::Tidy),
+        Outcome::Undone => Some(Step::CleanUp),
+        Outcome::Committed if facts.ledger.parked || phase.has_ended() => Some(Step::CleanUp),
         Outcome::Committed => None,
     }
 }
@@ -314,7 +314,7 @@ fn step_after_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
         return None;
     }
     match operation.phase {
-        Phase::Starting => Some(Step::Open),
+        Phase::Starting => Some(Step::AdmitStandbys),
         Phase::Finishing if facts.holds_clients => Some(Step::Release),
         Phase::Finishing if operation.request.is_upgrade() => Some(Step::Analyze),
         Phase::Finishing => Some(Step::Advance(Phase::Done)),

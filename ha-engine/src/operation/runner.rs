@@ -9,7 +9,7 @@ use dcs_core::model::{Lsn, ServerState};
 use tokio::time::{Instant, sleep};
 
 use super::disk::{Data, Work};
-use super::next::{Attempt, Facts, Step, must_settle, next};
+use super::next::{Attempt, Facts, Step, must_apply_cutover, next};
 use super::{Loaded, Operator};
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::journal::{Record, Rule};
@@ -20,7 +20,7 @@ use crate::types::operation::{Cutover, Operation, Phase};
 use crate::types::server::StopHook;
 
 /// The poll intervals for the record: while clients wait, during the rest of an operation, and when only local work is left.
-pub(super) const URGENT: Duration = Duration::from_millis(30);
+pub(super) const URGENT_POLL: Duration = Duration::from_millis(30);
 const ACTIVE_POLL: Duration = Duration::from_millis(250);
 const SLOW_POLL: Duration = Duration::from_secs(2);
 
@@ -111,7 +111,7 @@ impl Operator {
         {
             self.hold.set(None);
         }
-        let data = if must_settle(record, &ledger) { Some(self.data(session, &loaded).await?) } else { None };
+        let data = if must_apply_cutover(record, &ledger) { Some(self.data(session, &loaded).await?) } else { None };
         let gate = self.engine.gate.borrow().clone();
         let step = next(&Facts {
             me: self.me(),
@@ -143,7 +143,7 @@ impl Operator {
         let awaits_clone = ledger.superseded.is_some() || record.operation.as_ref().is_some_and(is_unreported);
         Ok(match phase {
             Phase::Converting if !is_quiet => Some(CONVERTING_POLL),
-            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE_POLL } else { URGENT }),
+            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE_POLL } else { URGENT_POLL }),
             _ if !phase.has_ended() => Some(if is_quiet { SLOW_POLL } else { ACTIVE_POLL }),
             _ if awaits_clone && !is_quiet => Some(ACTIVE_POLL),
             _ => (data.is_some() || awaits_clone).then_some(SLOW_POLL),
@@ -152,8 +152,8 @@ impl Operator {
 
     /// Gives up the lock if this node has been unable to undo or complete its renames for one `ttl`, for example on a failed disk.
     async fn yield_if_stuck(&self, session: &Session) -> Result<()> {
-        let is_stuck = self.disk.ledger().bars_start() && session.failing_since.is_some_and(|since| since.elapsed() > self.config().ttl);
-        self.tell_engine(|gate| gate.is_stuck = is_stuck);
+        let is_stuck = self.disk.ledger().forbids_start() && session.failing_since.is_some_and(|since| since.elapsed() > self.config().ttl);
+        self.update_gate(|gate| gate.is_stuck = is_stuck);
         if is_stuck {
             self.suspend(&self.stop.token()).await?;
             self.stop_postgres(StopHook::Run, &self.stop.token()).await?;
@@ -179,7 +179,7 @@ impl Operator {
         let (id, source, settings, stop) = (session.id, CancelSource::new(), self.host.settings(), self.stop.token());
         let cancel = source.token();
         let outcome = {
-            let mut running = pin!(self.carry_out(step, session, loaded, Work { settings: &settings, cancel: &cancel }));
+            let mut running = pin!(self.run_step(step, session, loaded, Work { settings: &settings, cancel: &cancel }));
             let ended = tokio::select! {
                 biased;
                 outcome = &mut running => Some(outcome),
@@ -221,7 +221,7 @@ impl Operator {
     /// Stops all of the operation's programs. A coordinator in mid-cutover also rolls back, so that the others can fail over at once.
     async fn shut_down(&self, session: &Session) -> Result<()> {
         self.disk.end_rehearsal().await?;
-        self.disk.sweep().await?;
+        self.disk.kill_leftovers().await?;
         if session.attempted.contains(&Attempt::Begin) && self.disk.ledger().stage.is_some() {
             let reason = format!("the agent of {} was stopped", self.me());
             let loaded = self.update(session.id, &self.stop.token(), |operation| operation.roll_back(&reason)).await?;

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use super::backup_tool::Tool;
 use super::disk::{Converted, Data, Disk, Ledger, Outcome, Stage, Work};
 use super::local::digest_of;
-use super::runner::URGENT;
+use super::runner::URGENT_POLL;
 use super::{Host, Operator};
 use crate::cancel::Cancel;
 use crate::driver::handle::EngineHandle;
@@ -73,7 +73,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
 
 /// Creates a real operator that works on a simulated machine.
 pub fn operator(engine: EngineHandle, machine: Arc<dyn Machine>, host: Arc<dyn Host>) -> Operator {
-    Operator::on(Arc::new(SimulatedDisk { machine, activity: Mutex::default() }), engine, host)
+    Operator::with_disk(Arc::new(SimulatedDisk { machine, activity: Mutex::default() }), engine, host)
 }
 
 #[derive(Debug)]
@@ -166,7 +166,7 @@ impl Disk for SimulatedDisk {
 
     async fn begin(&self, id: u64) -> Result<()> {
         ensure!(self.ledger().stage.is_none_or(|stage| stage.moves.is_empty()), "an earlier attempt has not been undone");
-        self.tidy().await?;
+        self.clean_up().await?;
         self.change(|ledger| ledger.stage = Some(Stage { id, ..Stage::default() }))
     }
 
@@ -199,7 +199,7 @@ impl Disk for SimulatedDisk {
     async fn await_replay(&self, shutdown: &Identity, _: &Cancel) {
         let limit = Deadline::after(REPLAY_TIMEOUT);
         while !limit.has_passed() && self.machine.control_file().is_some_and(|own| own.checkpoint != shutdown.checkpoint) {
-            tokio::time::sleep(URGENT).await;
+            tokio::time::sleep(URGENT_POLL).await;
         }
     }
 
@@ -248,7 +248,7 @@ impl Disk for SimulatedDisk {
         self.set_aside(id).await
     }
 
-    async fn tidy(&self) -> Result<()> {
+    async fn clean_up(&self) -> Result<()> {
         self.apply(Change::Tidy).await?;
         self.change(|ledger| ledger.stage = None)
     }
@@ -257,7 +257,7 @@ impl Disk for SimulatedDisk {
         self.activity().clone()
     }
 
-    fn say(&self, text: String) {
+    fn set_progress(&self, text: String) {
         *self.activity() = Some(text);
     }
 
@@ -275,7 +275,7 @@ impl Disk for SimulatedDisk {
         true
     }
 
-    async fn former(&self, _: u64) -> PathBuf {
+    async fn former_data_path(&self, _: u64) -> PathBuf {
         PathBuf::new()
     }
 
@@ -319,7 +319,7 @@ impl Disk for SimulatedDisk {
         Ok(())
     }
 
-    async fn sweep(&self) -> Result<()> {
+    async fn kill_leftovers(&self) -> Result<()> {
         Ok(())
     }
 

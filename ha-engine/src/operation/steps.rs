@@ -32,7 +32,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const CYCLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Operator {
-    pub(super) async fn carry_out(&self, step: &Step, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+    pub(super) async fn run_step(&self, step: &Step, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
         let change =
             async |change: &(dyn Fn(&mut Operation) + Sync)| self.update(loaded.operation()?.id, work.cancel, change).await.map(drop);
         let report = |operation: &mut Operation, progress| drop(operation.members.insert(self.me().to_owned(), progress));
@@ -71,7 +71,7 @@ impl Operator {
             Step::Supersede => self.disk.supersede(loaded.cutover()?.id).await,
             Step::RemoveSuperseded => self.disk.remove_superseded().await,
             Step::SetAside => self.disk.set_aside(loaded.cutover()?.id).await,
-            Step::Open => {
+            Step::AdmitStandbys => {
                 // A completed cycle has created the members' slots.
                 let has_cycled = |snapshot: &Snapshot| snapshot.task.is_none() && snapshot.last_wal_lsn.is_some();
                 self.run_cycles_until(work.cancel, has_cycled).await?;
@@ -90,7 +90,7 @@ impl Operator {
                 let note = until_cancelled(work.cancel, self.disk.analyze(major)).await?;
                 self.advance(loaded.operation()?, Phase::Done, work, |operation| note.iter().for_each(|note| operation.note(note))).await
             }
-            Step::Tidy => self.disk.tidy().await,
+            Step::CleanUp => self.disk.clean_up().await,
             Step::Finish => change(&|operation| report(operation, Progress::Finished)).await,
         }
     }
@@ -119,9 +119,9 @@ impl Operator {
                 }
             }
         };
-        let state = checkpoint::reporting(&*self.engine.postgres, |text| self.disk.say(format!("stopping: {text}")), stop).await;
+        let state = checkpoint::reporting(&*self.engine.postgres, |text| self.disk.set_progress(format!("stopping: {text}")), stop).await;
         ensure!(state.has_stopped(), "PostgreSQL could not be stopped");
-        self.tell_engine(|gate| gate.stopped = Some(state));
+        self.update_gate(|gate| gate.stopped = Some(state));
         Ok(notes)
     }
 
@@ -139,7 +139,7 @@ impl Operator {
 
     /// Restores the old data. If another program has written to it, this node stays stopped, and a standby takes over with its own copy.
     pub(super) async fn undo_files(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
-        self.disk.sweep().await?;
+        self.disk.kill_leftovers().await?;
         if let Some(changes) = self.disk.changed_tables().await? {
             let me = self.me();
             let remedy = if loaded.record.operation.as_ref().is_none_or(|operation| plan::has_successor(operation, &loaded.view)) {
@@ -200,7 +200,7 @@ impl Operator {
         self.suspend(work.cancel).await?;
         let cutover = loaded.record.cutover_after(self.disk.ledger().applied);
         self.disk.adopt(cutover, work).await?;
-        self.tell_engine(|gate| (gate.has_new_data, gate.reinitialize) = (true, false));
+        self.update_gate(|gate| (gate.has_new_data, gate.reinitialize) = (true, false));
         self.publish_ledger();
         if cutover.is_some_and(|cutover| cutover.fates.get(self.me()) == Some(&Fate::Installed)) {
             let has_joined = |snapshot: &Snapshot| {

@@ -56,7 +56,7 @@ impl Operator {
                     ensure!(!chunk.is_empty(), "the primary's files end early");
                     self.disk.write_bundle(offset, &chunk).await?;
                     (offset, failures) = (offset + chunk.len() as u64, 0);
-                    self.disk.say(format!("fetching the new files: {} of {} MiB", offset >> 20, bundle.bytes >> 20));
+                    self.disk.set_progress(format!("fetching the new files: {} of {} MiB", offset >> 20, bundle.bytes >> 20));
                 }
                 Err(error) => {
                     failures += 1;

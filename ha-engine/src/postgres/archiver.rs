@@ -11,11 +11,11 @@ use super::client::connection::Target;
 use super::client::session::Session;
 use super::datadir::wal::{self, Status};
 use super::process::postmaster::Process;
-use super::{PROGRAM, blocking};
+use super::{PROGRAM_TIMEOUT, blocking};
 use crate::cancel::Cancel;
 
 /// Timeout for archiving or fetching one file.
-pub(super) const ONE_FILE: Duration = Duration::from_secs(600);
+pub(super) const PER_FILE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The interval at which `pg_stat_archiver` is polled while waiting for a result.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,13 +40,13 @@ pub(super) struct Statistics {
 impl Archiver {
     /// Queues the file `name` and waits. Returns whether it was archived, or `None` if there was no result. The file stays queued unless it
     /// was archived.
-    pub(super) async fn offer(&self, name: &str) -> Option<bool> {
+    pub(super) async fn submit(&self, name: &str) -> Option<bool> {
         let before = self.statistics().await?;
         if !self.mark(name, Status::Ready).await {
             return None;
         }
         let ready = wal::status_file(&self.data_dir, name, Status::Ready);
-        let deadline = Deadline::after(ONE_FILE);
+        let deadline = Deadline::after(PER_FILE_TIMEOUT);
         self.wake().await;
         loop {
             let now = self.next_statistics(deadline).await?;
@@ -65,7 +65,7 @@ impl Archiver {
 
     /// Whether the archiver's next result since `before` is a success. Failures on `withdrawn`, which it may still retry, are ignored.
     pub(super) async fn succeeds(&self, before: &Statistics, withdrawn: &str) -> bool {
-        let deadline = Deadline::after(ONE_FILE);
+        let deadline = Deadline::after(PER_FILE_TIMEOUT);
         self.wake().await;
         while let Some(now) = self.next_statistics(deadline).await {
             if now.failed > before.failed && now.last_failed.as_deref() != Some(withdrawn) {
@@ -80,7 +80,7 @@ impl Archiver {
 
     pub(super) async fn statistics(&self) -> Option<Statistics> {
         let sql = "SELECT archived_count, failed_count, last_failed_wal FROM pg_catalog.pg_stat_archiver WHERE NOT pg_catalog.pg_is_in_recovery()";
-        let (rows, _) = self.session.query(&self.target, sql, Deadline::after(PROGRAM)).await.ok()?;
+        let (rows, _) = self.session.query(&self.target, sql, Deadline::after(PROGRAM_TIMEOUT)).await.ok()?;
         let row = rows.first()?;
         Some(Statistics { archived: row.value(0)?, failed: row.value(1)?, last_failed: row.text(2).map(str::to_owned) })
     }
@@ -100,7 +100,7 @@ impl Archiver {
     }
 
     /// Changes the status of those `files` that have the status `from`.
-    pub(super) async fn change(&self, files: &[String], from: Status, to: Status) {
+    pub(super) async fn change_statuses(&self, files: &[String], from: Status, to: Status) {
         let (data_dir, files) = (self.data_dir.clone(), files.to_vec());
         let changed = blocking(move || files.iter().try_for_each(|name| wal::change_status(&data_dir, name, from, to).map(drop))).await;
         if let Err(error) = changed {

@@ -52,7 +52,7 @@ pub use self::archive::{discard as discard_wal, transfer as transfer_wal};
 use self::client::connection::{SqlError, Target};
 #[doc(hidden)]
 pub use self::client::pipeline;
-use self::client::session::{Lent, Session, Work};
+use self::client::session::{SeparateConnection, Session, Work};
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::client::user_query as inquiry;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
@@ -81,7 +81,7 @@ pub use crate::settings::{cluster_wide, shell_words as words, value};
 use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 
 /// Timeout for a short read-only program when the caller has no deadline.
-pub(crate) const PROGRAM: Duration = Duration::from_secs(10);
+pub(crate) const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The programs that create or change a data directory.
 const DATA_DIR_PROGRAMS: [&str; 3] = ["initdb", "pg_basebackup", "pg_rewind"];
@@ -104,9 +104,9 @@ pub struct LocalPostgres {
     probes: probes::InFlight,
     modes: files::Modes,
     /// Held while `postgresql.conf` is written, so that the latest settings are written last.
-    writing: tokio::sync::Mutex<()>,
+    conf_write_lock: tokio::sync::Mutex<()>,
     /// Held while the agent runs `archive_command`, which it does only while PostgreSQL has no archiver.
-    archive_turn: tokio::sync::Mutex<()>,
+    archive_lock: tokio::sync::Mutex<()>,
     launcher: Arc<Mutex<halt::Launcher>>,
     /// See [`LocalPostgres::set_bootstrap_superuser`].
     bootstrap_superuser: OnceLock<Credentials>,
@@ -140,8 +140,8 @@ impl LocalPostgres {
             timeline: own_timeline::Cache::default(),
             probes: probes::InFlight::default(),
             modes: files::Modes::from_umask(umask::inherited()),
-            writing: tokio::sync::Mutex::default(),
-            archive_turn: tokio::sync::Mutex::default(),
+            conf_write_lock: tokio::sync::Mutex::default(),
+            archive_lock: tokio::sync::Mutex::default(),
             launcher: Arc::default(),
             bootstrap_superuser: OnceLock::new(),
         });
@@ -204,7 +204,7 @@ impl LocalPostgres {
     }
 
     /// Returns a separate connection to the local server for `work`. See [`Session::separate`].
-    async fn separate_session(&self, work: Work, deadline: Deadline) -> Result<Lent, SqlError> {
+    async fn separate_session(&self, work: Work, deadline: Deadline) -> Result<SeparateConnection, SqlError> {
         self.heartbeat.separate(&self.target(), work, deadline).await
     }
 
@@ -285,7 +285,7 @@ impl LocalPostgres {
         if let Some(segments) = known {
             return Ok(segments);
         }
-        let segments = Segments::of(&self.read_control_data(Deadline::after(PROGRAM)).await?);
+        let segments = Segments::of(&self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await?);
         self.cached().segments = segments;
         segments.ok_or_else(|| OperationFailed("pg_controldata shows no WAL segment size".to_owned()))
     }
@@ -367,7 +367,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Returns `path` as text, for use inside a longer argument.
-pub(crate) fn shown(path: &Path) -> String {
+pub(crate) fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
@@ -404,7 +404,7 @@ impl LocalPostgres {
             cached.cluster_timeline = None;
             cached.pinned_timeline = None;
             cached.copied = false;
-            cached.unread = false;
+            cached.parameters_unread = false;
             cached.databases.clear();
         }
         self.set_state(ServerState::Stopped);

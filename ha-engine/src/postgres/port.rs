@@ -104,7 +104,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn position_of(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
-        self.ask_for_position(leader, deadline).await
+        self.query_leader_position(leader, deadline).await
     }
 
     async fn accepts_connections(&self, upstream: &Upstream, deadline: Deadline) -> bool {
@@ -239,7 +239,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn skip_timelines(&self, taken: Timeline, deadline: Deadline) {
-        self.place_history_files(taken, deadline).await;
+        self.write_history_placeholders(taken, deadline).await;
     }
 
     async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome {
@@ -331,7 +331,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn bootstrap(&self, settings: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.make_cluster(settings, cancel).await
+        self.bootstrap_cluster(settings, cancel).await
     }
 
     async fn post_bootstrap(&self, settings: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {

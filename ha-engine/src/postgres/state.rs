@@ -18,14 +18,14 @@ use crate::types::server::CallbackEvent;
 
 /// The callback to run when a start has finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Pending {
+pub(super) enum PendingCallback {
     /// The cause of this start is unknown, so `on_start` runs.
     #[default]
     Unset,
     /// The callback for this event runs.
     Event(CallbackEvent),
     /// No callback runs: the server was already running, or the role change callback runs instead.
-    Nothing,
+    Suppressed,
 }
 
 /// The bootstrap stage.
@@ -84,7 +84,7 @@ pub(super) struct Binary {
     /// The parameter names that `--describe-config` lists, in lower case.
     pub(super) described: BTreeSet<String>,
     /// For each parameter that is not in the catalog: the value that was last tested, and whether the binary accepts it.
-    pub(super) asked: Mutex<BTreeMap<String, (String, bool)>>,
+    pub(super) tested_values: Mutex<BTreeMap<String, (String, bool)>>,
 }
 
 /// The origin of the rules in `pg_hba.conf` and `pg_ident.conf`.
@@ -100,7 +100,7 @@ pub(super) enum AccessFiles {
 
 /// One database's dependencies on the operating system.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DatabaseNeeds {
+pub(super) struct DatabaseDependencies {
     pub(super) libraries: Vec<String>,
     /// The collations, each with the version that the operating system provides.
     pub(super) collations: Vec<(String, String)>,
@@ -114,7 +114,7 @@ pub(super) struct CachedState {
     /// The postmaster that was seen or launched last.
     pub(super) postmaster: Option<Process>,
     /// Whether a start is in progress. It determines its own result: an unresponsive server is not a failure before the launch.
-    pub(super) start_under_way: bool,
+    pub(super) start_in_progress: bool,
     /// The number of stop requests. A start that began before the last one must not bring the server up.
     pub(super) stops: u64,
     /// The major version, e.g. 150000. `None` while it is unknown.
@@ -132,7 +132,7 @@ pub(super) struct CachedState {
     /// Server parameters in effect.
     pub(super) parameters: Parameters,
     /// Whether a server was adopted and its parameters have not been read yet.
-    pub(super) unread: bool,
+    pub(super) parameters_unread: bool,
     /// The last `synchronous_standby_names` that the agent chose. `None` if it has not chosen one yet.
     pub(super) synchronous_names: Option<String>,
     pub(super) commit_waiting: CommitWaiting,
@@ -147,9 +147,9 @@ pub(super) struct CachedState {
     pub(super) recovery: Option<Recovery>,
     /// The server that this standby follows.
     pub(super) upstream: Option<Upstream>,
-    /// Whether all responding hosts of `standby_cluster` are standbys. The task in `host_survey` determines this.
+    /// Whether all responding hosts of `standby_cluster` are standbys. The task in `host_probe` determines this.
     pub(super) lists_only_standbys: Option<bool>,
-    pub(super) host_survey: Option<tokio::task::JoinHandle<Option<bool>>>,
+    pub(super) host_probe: Option<tokio::task::JoinHandle<Option<bool>>>,
     /// The cluster's timeline according to the store.
     pub(super) cluster_timeline: Option<Timeline>,
     /// The standby's `recovery_target_timeline`, if that is a number.
@@ -160,7 +160,7 @@ pub(super) struct CachedState {
     /// The addresses for the agent's own connections.
     pub(super) addresses: Addresses,
     /// The callback to run when the current start has finished.
-    pub(super) pending: Pending,
+    pub(super) pending: PendingCallback,
     /// Whether a start, stop or role change callback has been triggered.
     pub(super) callback_called: bool,
     /// The bootstrap stage.
@@ -185,7 +185,7 @@ pub(super) struct CachedState {
     /// Cancels the `archive_command` that the agent runs on a standby.
     pub(super) archive_command: crate::cancel::CancelSource,
     /// The number of times `pg_rewind` has lost its connection to a healthy source since the data was last consistent.
-    pub(super) dropped_rewinds: u32,
+    pub(super) rewind_disconnects: u32,
     /// The modification time of `pg_tblspc` when the volumes were last listed.
     pub(super) tablespaces_changed: Option<std::time::SystemTime>,
     /// The pid and start time of the last postmaster for which `on_stop` was triggered.
@@ -198,7 +198,7 @@ pub(super) struct CachedState {
     /// Why the last start failed, if that is known.
     pub(super) start_error: Option<String>,
     /// For each database: the time of the last preflight attempt, and its result.
-    pub(super) databases: BTreeMap<String, (tokio::time::Instant, Option<DatabaseNeeds>)>,
+    pub(super) databases: BTreeMap<String, (tokio::time::Instant, Option<DatabaseDependencies>)>,
 }
 
 impl CachedState {

@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 
 use super::health::Reader;
-use super::repository::MOST_DAYS;
+use super::repository::MAX_RETENTION_DAYS;
 use super::values;
 
 /// The fallback for an invalid schedule, so that a typo does not stop the backups.
@@ -50,10 +50,11 @@ impl BackupPolicy {
         let timeout = seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
         let full_schedule = reader.get("backup_full_schedule", &wanted, |value| Schedule::parse(value.as_str()?));
         let rehearsal_schedule = reader.get("backup_rehearsal_schedule", &wanted, |value| Schedule::parse(value.as_str()?));
-        let retention_days = reader.get("backup_retention_days", &format!("a number of days between 1 and {MOST_DAYS}"), |value| {
-            // PostgreSQL's rules for numbers would read `030` as 24.
-            values::text(value).parse().ok().filter(|days| (1..=MOST_DAYS).contains(days))
-        });
+        let retention_days =
+            reader.get("backup_retention_days", &format!("a number of days between 1 and {MAX_RETENTION_DAYS}"), |value| {
+                // PostgreSQL's rules for numbers would read `030` as 24.
+                values::text(value).parse().ok().filter(|days| (1..=MAX_RETENTION_DAYS).contains(days))
+            });
         let processes = reader.get("backup_processes", &format!("a number between 1 and {MAX_PROCESSES}"), |value| {
             usize::try_from(values::int(value, None)?).ok().filter(|count| (1..=MAX_PROCESSES).contains(count))
         });

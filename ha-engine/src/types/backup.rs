@@ -52,7 +52,7 @@ pub struct Rehearsal {
 
 /// The repository's information about a finished backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Taken {
+pub(crate) struct FinishedBackup {
     pub(crate) label: Option<String>,
     pub(crate) damage: Option<String>,
 }
@@ -74,7 +74,7 @@ impl Backups {
     }
 
     /// Keeps a backup due until one succeeds.
-    pub(crate) fn owe(&mut self, reason: BackupReason, now: Timestamp) {
+    pub(crate) fn mark_due(&mut self, reason: BackupReason, now: Timestamp) {
         self.owed.get_or_insert(Owed { reason, since_ms: now.as_millisecond() });
     }
 

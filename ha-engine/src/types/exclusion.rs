@@ -108,7 +108,7 @@ pub struct Claimed;
 #[derive(Clone, Debug, Default)]
 pub struct Exclusion {
     /// Whether a lock request is in flight.
-    under_way: bool,
+    request_in_flight: bool,
     /// Whether a request for a new lock has an unknown outcome. Only a later view resolves it.
     unsettled: bool,
     /// The time until which this node assumes that it holds the lock, unless a view shows otherwise.
@@ -119,7 +119,7 @@ pub struct Exclusion {
 impl Exclusion {
     /// Whether this node has, or may be about to get, the lock.
     pub fn claims(&self, now: Moment) -> bool {
-        self.under_way || self.unsettled || self.ours_until.is_some_and(|until| now < until)
+        self.request_in_flight || self.unsettled || self.ours_until.is_some_and(|until| now < until)
     }
 
     /// Returns the promise that binds this node at `now`, if any.
@@ -150,13 +150,13 @@ impl Exclusion {
         if let Some(promise) = self.promise(ttl, now) {
             return Err(promise.clone());
         }
-        self.under_way = true;
+        self.request_in_flight = true;
         Ok(Request(wanted))
     }
 
     /// Ends a lock request. A lease may be used only after it was passed here.
     pub fn settle(&mut self, request: Request, outcome: Settled) {
-        self.under_way = false;
+        self.request_in_flight = false;
         match outcome {
             Settled::Ours(lease) => (self.unsettled, self.ours_until, self.promise) = (false, Some(lease.valid_until()), None),
             Settled::NotOurs => (self.unsettled, self.ours_until) = (false, None),
@@ -172,7 +172,7 @@ impl Exclusion {
     }
 
     /// Ends a promise that was made before `before`, if its leader no longer needs it.
-    pub(crate) fn discharge(&mut self, before: Moment, is_unneeded: impl FnOnce(&Promise) -> bool) {
+    pub(crate) fn end_unneeded_promise(&mut self, before: Moment, is_unneeded: impl FnOnce(&Promise) -> bool) {
         self.promise.take_if(|promise| promise.term.made_at < before && is_unneeded(promise));
     }
 

@@ -94,7 +94,7 @@ impl Record {
         // The upgrade hook switches the archive to the new version and back. pgBackRest then attributes earlier backups to another version.
         let may_have_switched_archive = operation.request.is_upgrade() && former_phase == Phase::Installing;
         if may_have_switched_archive && operation.phase == Phase::RolledBack && self.backups.last_success.is_some() {
-            self.backups.owe(BackupReason::NewData, now);
+            self.backups.mark_due(BackupReason::NewData, now);
         }
     }
 

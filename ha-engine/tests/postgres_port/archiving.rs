@@ -12,7 +12,7 @@ async fn crashed(lab: &Lab, command: &str) -> (Node, [String; 2]) {
     settings.postgresql.parameters.extend([("archive_mode".to_owned(), "on".to_owned()), ("archive_command".to_owned(), command)]);
     let node = lab.node_with(settings);
     node.bootstrap().await;
-    let switch = async |table| node.must(&format!("CREATE TABLE {table} (); SELECT pg_walfile_name(pg_switch_wal())")).await;
+    let switch = async |table| node.query(&format!("CREATE TABLE {table} (); SELECT pg_walfile_name(pg_switch_wal())")).await;
     let segments = [switch("a").await, switch("b").await];
     node.postgres.stop(stop_request(StopMode::Immediate), None).await;
     std::fs::write(lab.path().join("crashed"), "").expect("a file");

@@ -15,9 +15,9 @@ const REPLAY_WAITS: &str = "SELECT wait_event_type = 'Lock' OR wait_event ~ '^(R
 /// Starts a primary with the tables `t` and `other`, and a standby whose replay waits for queries without a limit.
 async fn pair(lab: &Lab) -> (Node, Node) {
     let primary = lab.primary("pg1").await;
-    primary.must("CREATE DATABASE elsewhere").await;
+    primary.query("CREATE DATABASE elsewhere").await;
     primary
-        .must("CREATE TABLE t WITH (autovacuum_enabled = off) AS SELECT generate_series(1, 100) AS n; CREATE TABLE other AS TABLE t")
+        .query("CREATE TABLE t WITH (autovacuum_enabled = off) AS SELECT generate_series(1, 100) AS n; CREATE TABLE other AS TABLE t")
         .await;
     let mut standby = lab.standby("pg2", &primary).await;
     let unlimited = [("max_standby_streaming_delay", "-1"), ("max_standby_archive_delay", "-1"), ("hot_standby_feedback", "off")];
@@ -39,15 +39,15 @@ async fn session(node: &Node, database: &str, sql: &str) -> Client {
 /// Runs `sql` on the primary and promotes the standby. Asserts that `blocker` is terminated and that `bystanders` survive.
 async fn assert_promotion_ends_only_blocker(primary: &Node, standby: &Node, sql: &str, blocker: Client, bystanders: &[Client]) {
     assert!(!standby.postgres.end_replay_conflict(soon()).await, "replay waits for no session yet");
-    primary.must(sql).await;
-    primary.must("CREATE TABLE later ()").await;
+    primary.query(sql).await;
+    primary.query("CREATE TABLE later ()").await;
     standby.eventually_has(REPLAY_WAITS, "t").await;
     assert_eq!(standby.postgres.promote(Duration::from_millis(100), &Cancel::never()).await, PromoteOutcome::Requested);
     eventually("the promotion ends", async || {
         standby.postgres.end_replay_conflict(soon()).await;
-        match standby.must("SELECT pg_is_in_recovery()").await.as_str() {
+        match standby.query("SELECT pg_is_in_recovery()").await.as_str() {
             "f" => Ok(()),
-            _ => Err(standby.must(REPLAY_WAITS).await),
+            _ => Err(standby.query(REPLAY_WAITS).await),
         }
     })
     .await;
@@ -60,10 +60,10 @@ async fn assert_promotion_ends_only_blocker(primary: &Node, standby: &Node, sql:
 async fn snapshot(lab: Lab) {
     let (primary, standby) = pair(&lab).await;
     let older = session(&standby, "elsewhere", SNAPSHOT).await;
-    primary.must("INSERT INTO other VALUES (0)").await;
+    primary.query("INSERT INTO other VALUES (0)").await;
     standby.eventually_has("SELECT count(*) FROM other", "101").await;
     let blocker = session(&standby, "postgres", SNAPSHOT).await;
-    primary.must("DELETE FROM t WHERE n > 50").await;
+    primary.query("DELETE FROM t WHERE n > 50").await;
     standby.eventually_has("SELECT count(*) FROM t", "50").await;
     let newer = session(&standby, "postgres", SNAPSHOT).await;
     assert_promotion_ends_only_blocker(&primary, &standby, "VACUUM t", blocker, &[older, newer]).await;
@@ -78,7 +78,7 @@ async fn lock(lab: Lab) {
 
 async fn buffer_pin(lab: Lab) {
     let (primary, standby) = pair(&lab).await;
-    primary.must("DELETE FROM t WHERE n > 50").await;
+    primary.query("DELETE FROM t WHERE n > 50").await;
     standby.eventually_has("SELECT count(*) FROM t", "50").await;
     let cursor = |table: &str| format!("BEGIN; DECLARE c CURSOR FOR TABLE {table}; FETCH c");
     let on_another_table = session(&standby, "postgres", &cursor("other")).await;

@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::NoTls;
 
 /// The timeout of any single wait in a test. It is generous, because the machine may have only two busy cores.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the directory of PostgreSQL's programs, or `None` if they are not installed.
 fn bin_dir() -> Option<PathBuf> {
@@ -72,7 +72,7 @@ pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let dir = tempfile::Builder::new().prefix("quorate-port-").tempdir_in(store_servers::data_directory()).expect("a directory");
     let lab = Lab { bin_dir, dir: Arc::new(dir) };
-    runtime.block_on(async { tokio::time::timeout(PATIENCE * 3, body(lab)).await.expect("the test takes too long") });
+    runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT * 3, body(lab)).await.expect("the test takes too long") });
 }
 
 /// The temporary directory and the PostgreSQL programs of one test.
@@ -125,7 +125,7 @@ impl Lab {
                     .to_vec(),
             ),
             use_pg_rewind: true,
-            pg_ctl_timeout: PATIENCE,
+            pg_ctl_timeout: WAIT_TIMEOUT,
             ..PostgresSettings::new("batman", home.join("data"), listen, authentication)
         };
         let parameters = [
@@ -224,12 +224,12 @@ pub(crate) fn stop_request(mode: StopMode) -> StopRequest {
 
 /// Returns a deadline that only a hanging test misses.
 pub(crate) fn soon() -> Deadline {
-    Deadline::after(PATIENCE)
+    Deadline::after(WAIT_TIMEOUT)
 }
 
 /// Polls until `poll` returns `Ok`. On timeout, panics with the last error.
 pub(crate) async fn eventually<T, F: Future<Output = Result<T, String>>>(what: &str, poll: impl FnMut() -> F) -> T {
-    store_servers::eventually(what, PATIENCE, poll).await
+    store_servers::eventually(what, WAIT_TIMEOUT, poll).await
 }
 
 impl Node {
@@ -292,7 +292,7 @@ impl Node {
     /// Waits until this standby has the current WAL of `primary`, and would receive the rest if `primary` stopped now.
     pub(crate) async fn eventually_catches_up_with(&self, primary: &Node) {
         self.eventually_streams().await;
-        let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
+        let end = primary.query("SELECT pg_current_wal_flush_lsn()").await;
         let name = &self.settings.name;
         let sql = format!("SELECT state FROM pg_stat_replication WHERE application_name = '{name}' AND flush_lsn >= '{end}'");
         primary.eventually_has(&sql, "streaming").await;
@@ -336,7 +336,7 @@ impl Node {
     }
 
     /// Runs statements like `sql`, but panics on an error.
-    pub(crate) async fn must(&self, sql: &str) -> String {
+    pub(crate) async fn query(&self, sql: &str) -> String {
         match self.sql(sql).await {
             Ok(value) => value.unwrap_or_default(),
             Err(error) => panic!("{sql}: {error:?}"),

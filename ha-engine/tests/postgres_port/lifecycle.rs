@@ -5,7 +5,7 @@ use ha_engine::Cancel;
 use ha_engine::decide::observation::{DataDir, Monitor, Postmaster};
 use ha_engine::ports::{Postgres, PromoteOutcome, RewindOutcome, StopMode, StopOutcome};
 
-use crate::lab::{Lab, PATIENCE, soon, stop_request};
+use crate::lab::{Lab, WAIT_TIMEOUT, soon, stop_request};
 
 /// Must hold: P19-1
 async fn full_lifecycle(lab: Lab) {
@@ -19,7 +19,7 @@ async fn full_lifecycle(lab: Lab) {
     assert_eq!(primary.timeline, Timeline(1));
 
     let second = lab.standby("pg2", &first).await;
-    first.must("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").await;
+    first.query("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").await;
     second.eventually_has("SELECT count(*) FROM t", "1").await;
 
     let position = match first.postgres.stop(stop_request(StopMode::Fast), None).await {
@@ -27,15 +27,15 @@ async fn full_lifecycle(lab: Lab) {
         other => panic!("not a clean stop of a primary: {other:?}"),
     };
     assert!(position.checkpoint_end > position.checkpoint, "{position:?}");
-    assert_eq!(second.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
+    assert_eq!(second.postgres.promote(WAIT_TIMEOUT, &Cancel::never()).await, PromoteOutcome::Promoted);
     assert_eq!(second.primary_timeline().await, Timeline(2));
     assert!(second.postgres.checkpoint(&Cancel::never()).await, "the control file has the new timeline");
 
     // No other node receives what the former primary writes now.
     std::fs::remove_file(first.data_dir().join("standby.signal")).ok();
     first.postgres.start_as_primary(None, &Cancel::never()).await;
-    first.must("INSERT INTO t VALUES (2)").await;
-    second.must("INSERT INTO t VALUES (3)").await;
+    first.query("INSERT INTO t VALUES (2)").await;
+    second.query("INSERT INTO t VALUES (3)").await;
     assert!(matches!(first.postgres.stop(stop_request(StopMode::Fast), None).await, StopOutcome::Stopped(Some(_))));
 
     let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both servers can be compared");

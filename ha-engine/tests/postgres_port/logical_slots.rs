@@ -22,7 +22,7 @@ async fn pair(lab: &Lab) -> (Node, Node) {
     };
     let (primary, standby) = (node("pg1"), node("pg2"));
     primary.bootstrap().await;
-    primary.must("SELECT pg_create_physical_replication_slot('pg2', true)").await;
+    primary.query("SELECT pg_create_physical_replication_slot('pg2', true)").await;
     standby.clone_from(&primary).await;
     let plan = FollowPlan { slot: Some("pg2".to_owned()), ..standby.follow_plan(&primary) };
     assert_eq!(standby.postgres.follow(&plan, false, None, &Cancel::never()).await, StartOutcome::Running);
@@ -61,7 +61,7 @@ async fn slot_lifecycle(lab: Lab) {
     assert_eq!(copy(&primary, &standby, &["ls", "nosuch"]).await, 1);
     let copied = slot(&standby, "ls").await.expect("the slot was copied");
     assert!(copied.logical && copied.plugin.as_deref() == Some("pgoutput") && copied.database.as_deref() == Some("postgres"), "{copied:?}");
-    assert_eq!(standby.must("SHOW hot_standby_feedback").await, "on", "the setting survives the restart");
+    assert_eq!(standby.query("SHOW hot_standby_feedback").await, "on", "the setting survives the restart");
 
     // Once the primary has received the standby's feedback, it keeps the catalog rows that decoding needs.
     let query = LeaderLook { leader: primary.upstream(), physical: "pg2".to_owned(), logical: vec!["ls".to_owned()] };
@@ -74,9 +74,9 @@ async fn slot_lifecycle(lab: Lab) {
     assert!(leader.sends_feedback && leader.catalog_xmins.get("ls").copied().flatten().is_some(), "{leader:?}");
 
     // The consumer advances, and the copy follows it.
-    primary.must("CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
-    let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
-    primary.must(&format!("SELECT pg_replication_slot_advance('ls', '{end}')")).await;
+    primary.query("CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
+    let end = primary.query("SELECT pg_current_wal_flush_lsn()").await;
+    primary.query(&format!("SELECT pg_replication_slot_advance('ls', '{end}')")).await;
     let target: Lsn = end.parse().expect("a position");
     eventually("everything is replayed", async || match standby.observe().await.monitor {
         Monitor::Standby(standby) if standby.replayed >= target => Ok(()),
@@ -90,18 +90,18 @@ async fn slot_lifecycle(lab: Lab) {
 
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
     assert_eq!(standby.postgres.promote(std::time::Duration::from_secs(30), &Cancel::never()).await, PromoteOutcome::Promoted);
-    standby.must("CREATE PUBLICATION p FOR ALL TABLES").await;
-    standby.must("INSERT INTO t VALUES (1001)").await;
+    standby.query("CREATE PUBLICATION p FOR ALL TABLES").await;
+    standby.query("INSERT INTO t VALUES (1001)").await;
     let changes = "SELECT count(*) > 0 FROM pg_logical_slot_get_binary_changes('ls', NULL, NULL, 'proto_version', '1', \
                    'publication_names', 'p')";
-    standby.must(changes).await;
+    standby.query(changes).await;
     standby.postgres.enforce_feedback(false).await.expect("the setting is applied");
     standby.eventually_has("SHOW hot_standby_feedback", "off").await;
 }
 
 async fn mismatched_slots(lab: Lab) {
     let (primary, standby) = pair(&lab).await;
-    primary.must("SELECT pg_create_logical_replication_slot('other', 'test_decoding')").await;
+    primary.query("SELECT pg_create_logical_replication_slot('other', 'test_decoding')").await;
     let wanted = [logical_slot("other"), logical_slot("pg2"), logical_slot("nosuch")];
     let found = standby.postgres.read_logical_slots(&primary.upstream(), &wanted, soon()).await.expect("the leader responds");
     assert_eq!(found, [], "a slot with another plugin, a physical slot and a missing slot are all skipped");

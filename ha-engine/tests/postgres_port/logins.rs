@@ -37,7 +37,7 @@ async fn unusual_tls_and_scram_settings(lab: Lab) {
     let server = lab.node_with(settings);
     server.bootstrap().await;
     // Before PostgreSQL 16 the SCRAM iteration count is fixed.
-    server.must("SET password_encryption = 'scram-sha-256'; SELECT set_config(name, '110000', false) FROM pg_settings WHERE name = 'scram_iterations'; \
+    server.query("SET password_encryption = 'scram-sha-256'; SELECT set_config(name, '110000', false) FROM pg_settings WHERE name = 'scram_iterations'; \
                  CREATE ROLE u LOGIN REPLICATION PASSWORD 'pässword'").await;
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
     for name in ["ca", "other"] {
@@ -70,13 +70,14 @@ async fn unusual_tls_and_scram_settings(lab: Lab) {
         );
         let (certificate, key) = (path(&format!("{number}.crt")), path(&format!("{number}.key")));
         let curves = "SELECT name FROM pg_settings WHERE name IN ('ssl_ecdh_curve', 'ssl_groups')";
-        for (name, value) in [("ssl", "on"), ("ssl_cert_file", &certificate), ("ssl_key_file", &key), (&server.must(curves).await, curve)] {
-            server.must(&format!("ALTER SYSTEM SET {name} = '{value}'")).await;
+        for (name, value) in [("ssl", "on"), ("ssl_cert_file", &certificate), ("ssl_key_file", &key), (&server.query(curves).await, curve)]
+        {
+            server.query(&format!("ALTER SYSTEM SET {name} = '{value}'")).await;
         }
-        server.must("SELECT pg_reload_conf()").await;
+        server.query("SELECT pg_reload_conf()").await;
         // Each query has a new backend, which shows the postmaster's settings.
         eventually("the server has the certificate", || async {
-            let shown = server.must("SHOW ssl_cert_file").await;
+            let shown = server.query("SHOW ssl_cert_file").await;
             if shown == certificate { Ok(()) } else { Err(shown) }
         })
         .await;

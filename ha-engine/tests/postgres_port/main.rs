@@ -1,18 +1,18 @@
 //! Tests the `Postgres` port against real servers.
 
 mod archiving;
-mod building;
-mod changing;
 mod conflicts;
 mod embedding;
+mod external_files;
 mod lab;
 mod lifecycle;
 mod logical_slots;
 mod logins;
 mod preflight;
+mod provisioning;
+mod reconfiguration;
 mod replication;
-mod running;
-mod surroundings;
+mod start_stop;
 mod synchronous;
 mod timeouts;
 mod waiting;

@@ -74,7 +74,7 @@ async fn rejected_values(lab: Lab) {
     node.reconfigure(|settings| set(settings, &typos)).await;
     node.eventually_has(SHOW, "Europe/Berlin 7MB 9MB").await;
     let mut node = restarted(&lab, node).await;
-    assert_eq!(node.must(SHOW).await, "Europe/Berlin 7MB 9MB");
+    assert_eq!(node.query(SHOW).await, "Europe/Berlin 7MB 9MB");
     assert_eq!(rejected(&node), ["session_preload_libraries", "timezone", "work_mem"]);
     node.reconfigure(|settings| set(settings, &[("timezone", "UTC"), ("work_mem", "8MB"), ("session_preload_libraries", "plpgsql")])).await;
     node.eventually_has(SHOW, "UTC 8MB 9MB").await;
@@ -122,7 +122,7 @@ async fn rejected_commands(lab: Lab) {
         standby = lab.node_with(settings);
         standby.follow(&primary).await;
         standby.eventually_catches_up_with(&primary).await;
-        assert_eq!(standby.must("SHOW restore_command").await, expected);
+        assert_eq!(standby.query("SHOW restore_command").await, expected);
         let found = standby.postgres.preflight(soon()).await;
         assert!(found.faults.is_empty() && found.rejected.len() == usize::from(command != expected), "{command}: {found:?}");
     }
@@ -137,7 +137,7 @@ async fn rejected_include(lab: Lab) {
     {
         node.reconfigure(|settings| settings.postgresql.custom_conf = file.cloned()).await;
         node = restarted(&lab, node).await;
-        assert_eq!((&*node.must("SHOW work_mem").await, rejected(&node) == ["custom_conf"]), (expected, is_rejected), "{file:?}");
+        assert_eq!((&*node.query("SHOW work_mem").await, rejected(&node) == ["custom_conf"]), (expected, is_rejected), "{file:?}");
     }
 }
 
@@ -215,10 +215,10 @@ async fn faults(lab: Lab) {
     assert!(
         std::process::Command::new("openssl").args(keys.split(' ')).current_dir(&data).output().expect("openssl runs").status.success()
     );
-    let library = format!("{}/plpgsql.so", node.must("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await);
+    let library = format!("{}/plpgsql.so", node.query("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await);
     let (extension, directory) = (lab.path().join("extension.so"), data.to_str().expect("a readable path"));
     fs::copy(library, &extension).expect("the directory is writable");
-    node.must(&format!("CREATE FUNCTION f(oid) RETURNS void LANGUAGE c AS '{}', 'plpgsql_validator'", extension.display())).await;
+    node.query(&format!("CREATE FUNCTION f(oid) RETURNS void LANGUAGE c AS '{}', 'plpgsql_validator'", extension.display())).await;
     node.reconfigure(|settings| {
         // A pending restart is not a fault, and `data_directory` must not point a trial start at the real data.
         set(settings, &[("ssl", "on"), ("data_directory", directory), ("archive_mode", "on"), ("archive_command", "false")]);
@@ -264,7 +264,7 @@ async fn faults(lab: Lab) {
     chmod("", 0o700);
 
     let node = restarted(&lab, node).await;
-    let segment = node.must("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal())").await;
+    let segment = node.query("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal())").await;
     assert_eq!(node.postgres.preflight(soon()).await.faults, [], "a recent archive backlog is not a fault");
     let ready = fs::File::open(data.join(format!("pg_wal/archive_status/{segment}.ready"))).expect("the file exists");
     ready.set_modified(std::time::UNIX_EPOCH).expect("the file exists");

@@ -16,10 +16,10 @@ use ha_engine::ports::{
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{Credentials, ReplicaMethod};
 
-use crate::lab::{Lab, Node, PATIENCE, eventually, shell, soon, stop_request};
+use crate::lab::{Lab, Node, WAIT_TIMEOUT, eventually, shell, soon, stop_request};
 
 async fn promote(node: &Node) {
-    assert_eq!(node.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
+    assert_eq!(node.postgres.promote(WAIT_TIMEOUT, &Cancel::never()).await, PromoteOutcome::Promoted);
 }
 
 /// PostgreSQL can sleep through a promotion request that arrives while the WAL receiver exits. Without SIGHUP that affects about two of
@@ -39,7 +39,7 @@ async fn promotion_after_primary_crash(lab: Lab) {
         node
     };
     let standbys = [standby("pg2").await, standby("pg3").await];
-    primary.must("CREATE TABLE t AS SELECT 1").await;
+    primary.query("CREATE TABLE t AS SELECT 1").await;
     for standby in &standbys {
         standby.eventually_has("SELECT count(*) FROM t", "1").await;
     }
@@ -48,7 +48,7 @@ async fn promotion_after_primary_crash(lab: Lab) {
     for standby in standbys {
         assert_eq!(standby.postgres.local().role, Role::Primary);
         assert!(!standby.data_dir().join("promote").exists(), "the promote file was consumed, and no second one is left behind");
-        standby.must("INSERT INTO t VALUES (2)").await;
+        standby.query("INSERT INTO t VALUES (2)").await;
         let (lines, _) = standby.postgres.history_file(Timeline(2)).await.expect("a history file");
         assert_eq!((lines.len(), lines[0].timeline), (1, 1));
     }
@@ -65,7 +65,7 @@ async fn adoption_during_promotion(lab: Lab) {
         other.local().role
     };
     assert_eq!(adopted_role().await, Role::Replica);
-    let startup = standby.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await;
+    let startup = standby.query("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await;
     let startup = nix::unistd::Pid::from_raw(startup.parse().expect("a pid"));
     kill(startup, Signal::SIGSTOP).expect("the signal is sent");
     assert_eq!(standby.postgres.promote(Duration::ZERO, &Cancel::never()).await, PromoteOutcome::Requested);
@@ -116,7 +116,7 @@ async fn upstream_change(lab: Lab) {
     assert_eq!(third.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::Reload);
     let pid = third.pid();
     assert_eq!(third.postgres.follow(&plan, true, None, &Cancel::never()).await, StartOutcome::Running);
-    second.must("CREATE TABLE t AS SELECT 1").await;
+    second.query("CREATE TABLE t AS SELECT 1").await;
     third.eventually_has("SELECT count(*) FROM t", "1").await;
     assert_eq!((third.pid(), third.postgres.local().role), (pid, Role::Replica));
     third.eventually_streams().await;
@@ -128,7 +128,7 @@ async fn upstream_change(lab: Lab) {
     let conf = third.data_dir().join("postgresql.conf");
     let text = std::fs::read_to_string(&conf).expect("the file exists").replace("application_name=pg3", "application_name=other");
     std::fs::write(&conf, text).expect("the file is written");
-    third.must("SELECT pg_reload_conf()").await;
+    third.query("SELECT pg_reload_conf()").await;
     eventually("the edited setting", async || match third.sql("SHOW primary_conninfo").await {
         Ok(Some(value)) if value.contains("application_name=other") => Ok(()),
         other => Err(format!("{other:?}")),
@@ -155,7 +155,7 @@ async fn promote_after_stop(old: &Node, new: &Node) {
 async fn clean_switchover(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
-    first.must("CREATE TABLE t AS SELECT 1").await;
+    first.query("CREATE TABLE t AS SELECT 1").await;
     promote_after_stop(&first, &second).await;
     let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both servers can be compared");
     let switch = facts.leader_history.as_ref().expect("a history")[0].lsn;
@@ -182,7 +182,7 @@ async fn timeline_id_collision(lab: Lab) {
 
     first.follow(&third).await;
     first.eventually_catches_up_with(&third).await;
-    third.must("CREATE TABLE t AS SELECT 1").await;
+    third.query("CREATE TABLE t AS SELECT 1").await;
     first.eventually_has("SELECT count(*) FROM t", "1").await;
     let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both servers can be compared");
     assert!(facts.namesake.is_none() && facts.local_timeline == Timeline(2), "{facts:?}");
@@ -203,7 +203,7 @@ async fn ancestor_timeline_id_collision(lab: Lab) {
     let third = lab.standby("pg3", &first).await;
     promote_after_stop(&first, &second).await;
     promote(&third).await;
-    second.must("CREATE TABLE only_here ()").await;
+    second.query("CREATE TABLE only_here ()").await;
     first.follow(&second).await;
     first.eventually_catches_up_with(&second).await;
     promote_after_stop(&second, &first).await;
@@ -231,10 +231,10 @@ async fn timeline_id_in_use(lab: Lab) {
     let third = lab.standby("pg3", &first).await;
     // If no promotion follows, the skipped timelines do not prevent a restart.
     third.postgres.skip_timelines(Timeline(4), soon()).await;
-    assert_eq!(third.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(third.postgres.restart(WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
     third.eventually_catches_up_with(&first).await;
     promote_after_stop(&first, &second).await;
-    second.must("CREATE TABLE only_here ()").await;
+    second.query("CREATE TABLE only_here ()").await;
     second.postgres.stop(stop_request(StopMode::Fast), None).await;
 
     third.postgres.skip_timelines(Timeline(2), soon()).await;
@@ -243,11 +243,11 @@ async fn timeline_id_in_use(lab: Lab) {
     assert_eq!(third.primary_timeline().await, Timeline(3));
     assert!(third.postgres.checkpoint(&Cancel::never()).await);
     assert_eq!(second.postgres.rewind(&third.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
-    third.must("CREATE TABLE afterwards ()").await;
+    third.query("CREATE TABLE afterwards ()").await;
     for node in [&first, &second] {
         node.follow(&third).await;
         node.eventually_has("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'", "afterwards").await;
-        assert_eq!(node.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
+        assert_eq!(node.postgres.restart(WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
         node.eventually_streams().await;
     }
 }
@@ -270,7 +270,7 @@ async fn skipping_with_an_archive(lab: Lab) {
     promote(&second).await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
 
-    let segment = second.must("SELECT pg_walfile_name(pg_switch_wal())").await;
+    let segment = second.query("SELECT pg_walfile_name(pg_switch_wal())").await;
     for name in ["00000002.history", "00000004.history", &segment] {
         eventually(name, || async { std::fs::metadata(archive.join(name)).map_err(|error| error.to_string()) }).await;
     }
@@ -322,14 +322,14 @@ async fn rewind_after_crash(lab: Lab) {
 
     // Make archiving fail, so that a finished segment stays unarchived.
     std::fs::write(archive.join("closed"), "").expect("the marker is written");
-    first.must("CREATE TABLE t (n int)").await;
-    let segment = first.must("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
-    first.must("SELECT pg_switch_wal()").await;
+    first.query("CREATE TABLE t (n int)").await;
+    let segment = first.query("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+    first.query("SELECT pg_switch_wal()").await;
     second.eventually_has("SELECT count(*) FROM t", "0").await;
-    first.must("INSERT INTO t SELECT generate_series(1, 100)").await;
+    first.query("INSERT INTO t SELECT generate_series(1, 100)").await;
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
     promote(&second).await;
-    second.must("INSERT INTO t VALUES (-1)").await;
+    second.query("INSERT INTO t VALUES (-1)").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
     std::fs::remove_file(archive.join("closed")).expect("the marker exists");
 
@@ -348,7 +348,7 @@ async fn rewind_after_crash(lab: Lab) {
     assert_eq!(unprivileged.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     first.follow(&second).await;
     first.eventually_catches_up_with(&second).await;
-    let rows = second.must("SELECT string_agg(n::text, ',') FROM t").await;
+    let rows = second.query("SELECT string_agg(n::text, ',') FROM t").await;
     first.eventually_has("SELECT string_agg(n::text, ',') FROM t", &rows).await;
 }
 
@@ -362,9 +362,9 @@ async fn rewind_with_missing_wal(lab: Lab) {
     second.eventually_catches_up_with(&first).await;
     promote(&second).await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
-    first.must("CREATE TABLE only_here ()").await;
-    let segment = first.must("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
-    first.must("SELECT pg_switch_wal()").await;
+    first.query("CREATE TABLE only_here ()").await;
+    let segment = first.query("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+    first.query("SELECT pg_switch_wal()").await;
     first.postgres.stop(stop_request(StopMode::Fast), None).await;
     for directory in [&archive, &configuration] {
         std::fs::create_dir(directory).expect("a directory");
@@ -379,7 +379,7 @@ async fn rewind_with_missing_wal(lab: Lab) {
     settings.postgresql.config_dir = configuration;
     let restoring = LocalPostgres::new(Arc::new(settings), Arc::new(BootClock));
     assert_eq!(restoring.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
-    second.must("CREATE TABLE afterwards ()").await;
+    second.query("CREATE TABLE afterwards ()").await;
     first.follow(&second).await;
     first.eventually_has("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'", "afterwards").await;
 }
@@ -431,7 +431,7 @@ async fn data_of_an_interrupted_rewind(lab: Lab) {
     let second = lab.standby("pg2", &first).await;
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
     promote(&second).await;
-    second.must("CREATE TABLE t AS SELECT 1 AS n").await;
+    second.query("CREATE TABLE t AS SELECT 1 AS n").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
     first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
     let (history, _) = second.postgres.history_file(Timeline(2)).await.expect("a history file");
@@ -445,10 +445,10 @@ async fn data_of_an_interrupted_rewind(lab: Lab) {
     let rewind = async || first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await;
     assert_eq!(rewind().await, RewindOutcome::Failed, "some pages belong to another history");
     write_marker(&format!("2 {}", history[0].lsn));
-    second.must("REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM rewinder").await;
+    second.query("REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM rewinder").await;
     assert_eq!(rewind().await, RewindOutcome::Refused("pg2".to_owned()), "nothing was changed");
     assert!(marker.exists(), "a refused attempt keeps the marker");
-    second.must("GRANT EXECUTE ON FUNCTION pg_read_binary_file(text) TO rewinder").await;
+    second.query("GRANT EXECUTE ON FUNCTION pg_read_binary_file(text) TO rewinder").await;
     assert_eq!(rewind().await, RewindOutcome::Done);
     assert!(!marker.exists());
     first.follow(&second).await;
@@ -462,7 +462,7 @@ async fn interrupted_rewind_with_reused_timeline(lab: Lab) {
     let first = lab.primary("pg1").await;
     let (second, third) = (lab.standby("pg2", &first).await, lab.standby("pg3", &first).await);
     promote(&third).await;
-    third.must("CREATE TABLE diverged AS SELECT 1").await;
+    third.query("CREATE TABLE diverged AS SELECT 1").await;
     third.postgres.stop(stop_request(StopMode::Fast), None).await;
     let marker = third.data_dir().with_extension("rewinding");
     std::fs::write(&marker, "another time\n1 0/0\n").expect("the file is written");
@@ -476,7 +476,7 @@ async fn interrupted_rewind_with_reused_timeline(lab: Lab) {
 async fn clone_with_wrong_password(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let replication = &primary.settings.postgresql.authentication.replication;
-    primary.must(&format!("ALTER ROLE {} PASSWORD 'changed'", replication.username.as_deref().expect("a user"))).await;
+    primary.query(&format!("ALTER ROLE {} PASSWORD 'changed'", replication.username.as_deref().expect("a user"))).await;
     let methods = vec![ReplicaMethod::BaseBackup(serde_json::Value::Null)];
     let source = CloneSource { node: Some(primary.upstream()), methods, fast_checkpoint: true };
     let error = lab.node("pg2").postgres.as_ref().clone_from(&source, &Cancel::never()).await.expect_err("a wrong password");
@@ -492,7 +492,7 @@ async fn physical_slot_lifecycle(lab: Lab) {
     let begin = slots[0].restart_lsn.expect("WAL is reserved at once");
     assert_eq!(node.postgres.apply_slots(&plan, soon()).await.len(), 2, "creating an existing slot is not an error");
 
-    node.must("CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
+    node.query("CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
     let Monitor::Primary(primary) = node.observe().await.monitor else { panic!("not a primary") };
     let plan = SlotPlan { advance: vec![("pg2".to_owned(), primary.lsn)], ..SlotPlan::default() };
     let slots = node.postgres.apply_slots(&plan, soon()).await;
@@ -542,7 +542,7 @@ async fn standby_restarts(lab: Lab) {
     standby.postgres.stop(stop_request(StopMode::Fast), None).await;
     let no_upstream = FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() };
     assert_eq!(standby.postgres.follow(&no_upstream, false, None, &Cancel::never()).await, StartOutcome::Running);
-    assert_eq!(standby.must("SHOW primary_conninfo").await, "");
+    assert_eq!(standby.query("SHOW primary_conninfo").await, "");
     promote(&standby).await;
     let stop = StopRequest { hook: StopHook::Skip, ..stop_request(StopMode::Immediate) };
     assert_eq!(standby.postgres.stop(stop, None).await, StopOutcome::Stopped(None));
@@ -552,7 +552,7 @@ async fn standby_restarts(lab: Lab) {
 async fn promotion_before_restart(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = lab.standby("pg2", &primary).await;
-    assert_eq!(standby.must("SELECT pg_promote()").await, "t");
+    assert_eq!(standby.query("SELECT pg_promote()").await, "t");
 
     assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Failed);
 
@@ -572,7 +572,7 @@ async fn lowered_max_connections(lab: Lab) {
     let pending = standby.postgres.local().pending_restart;
     assert_eq!(pending.keys().collect::<Vec<_>>(), ["max_connections"]);
     assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
-    assert_eq!(standby.must("SHOW max_connections").await, "40");
+    assert_eq!(standby.query("SHOW max_connections").await, "40");
     let pending = standby.postgres.local().pending_restart;
     let change = pending.get("max_connections").expect("the restart is still pending");
     assert_eq!((change.old_value.as_str(), change.new_value.as_str()), ("40", "30"));

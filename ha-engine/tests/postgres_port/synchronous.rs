@@ -30,7 +30,7 @@ impl Lab {
 
 impl Node {
     async fn names(&self) -> String {
-        self.must("SHOW synchronous_standby_names").await
+        self.query("SHOW synchronous_standby_names").await
     }
 
     async fn sample(&self) -> SyncSample {
@@ -56,11 +56,11 @@ async fn names_set_by_engine(lab: Lab) {
         other => Err(format!("{other:?}")),
     })
     .await;
-    primary.must("CREATE TABLE t AS SELECT 1 AS n").await;
+    primary.query("CREATE TABLE t AS SELECT 1 AS n").await;
 
     // Changing other settings keeps the names that the engine has set.
     primary.reconfigure(|settings| drop(settings.postgresql.parameters.insert("work_mem".to_owned(), "5MB".to_owned()))).await;
-    assert_eq!((primary.names().await.as_str(), primary.must("SHOW work_mem").await.as_str()), ("pg2", "5MB"));
+    assert_eq!((primary.names().await.as_str(), primary.query("SHOW work_mem").await.as_str()), ("pg2", "5MB"));
 
     let quorum = primary.postgres.set_synchronous_names(Some("ANY 1 (pg2,pg3)"), soon()).await.expect("set").expect("a primary");
     assert_eq!(standby(&quorum, "pg2").map(|(state, _)| state), Some(SyncWord::Quorum));
@@ -112,7 +112,7 @@ async fn agent_restart(lab: Lab) {
     restarted.adopt(soon()).await;
     settings.postgresql.parameters.insert("work_mem".to_owned(), "5MB".to_owned());
     restarted.apply_settings(Arc::new(settings), true).await;
-    assert_eq!((primary.names().await.as_str(), primary.must("SHOW work_mem").await.as_str()), ("pg2", "5MB"));
+    assert_eq!((primary.names().await.as_str(), primary.query("SHOW work_mem").await.as_str()), ("pg2", "5MB"));
     let shown = restarted.set_synchronous_names(Some("pg2"), soon()).await.expect("set").expect("a primary");
     assert_eq!(shown.names, "pg2");
 }
@@ -126,15 +126,15 @@ impl HeldCheckpoint {
     async fn catch(node: &Node, primary: &Node) -> Self {
         const CHECKPOINTER: &str =
             "SELECT pid || ' ' || coalesce(wait_event, 'at work') FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
-        primary.must("CREATE TABLE filler (n int)").await;
-        let shown = node.must(CHECKPOINTER).await;
+        primary.query("CREATE TABLE filler (n int)").await;
+        let shown = node.query(CHECKPOINTER).await;
         let (pid, _) = shown.split_once(' ').expect("a pid");
         let held = Self(Pid::from_raw(pid.parse().expect("a number")));
         for _ in 0..50 {
-            primary.must("INSERT INTO filler SELECT generate_series(1, 200000)").await;
+            primary.query("INSERT INTO filler SELECT generate_series(1, 200000)").await;
             if node.port != primary.port {
-                primary.must("CHECKPOINT").await;
-                let position = primary.must("SELECT pg_current_wal_flush_lsn()").await;
+                primary.query("CHECKPOINT").await;
+                let position = primary.query("SELECT pg_current_wal_flush_lsn()").await;
                 node.eventually_has(&format!("SELECT pg_last_wal_replay_lsn() >= '{position}'"), "t").await;
             }
             // The checkpointer runs in short steps, and its state is checked after each.
@@ -145,9 +145,9 @@ impl HeldCheckpoint {
                     kill(held.0, Signal::SIGSTOP).expect("the signal is sent");
                     // While it holds an internal lock, a suspended checkpointer blocks new sessions or commits. It then runs another step.
                     let probe = async {
-                        let state = node.must(CHECKPOINTER).await;
+                        let state = node.query(CHECKPOINTER).await;
                         if node.port == primary.port {
-                            node.must("SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'probe', 'commit')").await;
+                            node.query("SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'probe', 'commit')").await;
                         }
                         state
                     };
@@ -157,7 +157,7 @@ impl HeldCheckpoint {
                     }
                 }
             };
-            let missed = async { node.must("CHECKPOINT").await.contains("never") };
+            let missed = async { node.query("CHECKPOINT").await.contains("never") };
             if tokio::select! { caught = caught => caught, missed = missed => missed } {
                 return held;
             }
@@ -188,13 +188,13 @@ async fn names_set_during_checkpoint(lab: Lab) {
     let shown = standby.postgres.set_synchronous_names(Some("ANY 1 (pg1)"), soon()).await.expect("an idle checkpointer loads the value");
     assert_eq!(shown, None);
 
-    primary.must("DROP TABLE filler").await;
+    primary.query("DROP TABLE filler").await;
     let held = HeldCheckpoint::catch(&primary, &primary).await;
     let outcome = primary.postgres.set_synchronous_names(Some("nobody"), brief()).await;
     assert_eq!(primary.names().await, "nobody");
     // No standby has that name, so only a commit that does not wait returns. The commit changes no page, because the stopped checkpointer
     // may hold a page lock.
-    primary.must("SELECT pg_logical_emit_message(true, 'unprotected', 'commit')").await;
+    primary.query("SELECT pg_logical_emit_message(true, 'unprotected', 'commit')").await;
     assert!(!primary.sample().await.settled);
     let refused = outcome.expect_err("commits do not wait");
     assert!(refused.to_string().contains("not every process"), "{refused}");
@@ -259,7 +259,7 @@ async fn configured_names(lab: Lab) {
 /// A value from `ALTER SYSTEM` or the base configuration would otherwise block the node's promotion permanently.
 async fn names_from_other_files(lab: Lab) {
     let primary = lab.synchronous_primary("pg1").await;
-    primary.must("ALTER SYSTEM SET synchronous_standby_names = 'byhand'").await;
+    primary.query("ALTER SYSTEM SET synchronous_standby_names = 'byhand'").await;
     let shown = primary.postgres.set_synchronous_names(Some("pg2"), soon()).await.expect("set").expect("a primary");
     assert_eq!(shown.names, "pg2");
 

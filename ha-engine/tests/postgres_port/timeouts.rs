@@ -28,7 +28,7 @@ fn signal_postmaster(node: &Node, signal: Signal) {
 }
 
 /// Returns the node's settings with `script` in place of the PostgreSQL program `program`.
-pub(crate) fn replacing(lab: &Lab, node: &Node, program: &str, script: &str) -> EffectiveSettings {
+pub(crate) fn with_fake_program(lab: &Lab, node: &Node, program: &str, script: &str) -> EffectiveSettings {
     let path = lab.path().join(program);
     std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("a script");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("our file");
@@ -94,14 +94,15 @@ async fn slow_adoption(lab: Lab) {
     assert!(agent.apply_settings(settings, true).await);
 
     node.eventually_has("SHOW work_mem", "5MB").await;
-    assert_eq!(node.must("SHOW synchronous_standby_names").await, "pg2");
+    assert_eq!(node.query("SHOW synchronous_standby_names").await, "pg2");
     assert_eq!((applied, feedback.is_ok()), ([false; 2], false), "the engine must try these again");
 }
 
 async fn slow_programs(lab: Lab) {
     let node = lab.primary("pg1").await;
     for (script, expected) in [("exec sleep 600", (Role::Primary, true, true)), ("exit 1", (Role::Uninitialized, false, false))] {
-        let [control, rewind] = ["pg_controldata", "pg_rewind"].map(|program| restarted_agent(&replacing(&lab, &node, program, script)));
+        let [control, rewind] =
+            ["pg_controldata", "pg_rewind"].map(|program| restarted_agent(&with_fake_program(&lab, &node, program, script)));
         signal_postmaster(&node, Signal::SIGSTOP);
 
         let (_, by_control, by_rewind) = tokio::join!(control.adopt(short_deadline()), control.can_rewind(), rewind.can_rewind());

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use crate::lab::{Lab, Node, PATIENCE, eventually, shell, soon, stop_request};
+use crate::lab::{Lab, Node, WAIT_TIMEOUT, eventually, shell, soon, stop_request};
 
 impl Lab {
     /// Creates a node with autovacuum off, so that it writes no WAL by itself.
@@ -27,13 +27,13 @@ impl Lab {
 
 impl Node {
     async fn insert_position(&self) -> Lsn {
-        self.must("SELECT pg_current_wal_insert_lsn()").await.parse().expect("a position")
+        self.query("SELECT pg_current_wal_insert_lsn()").await.parse().expect("a position")
     }
 }
 
 /// Suspends the background writer, so that no WAL is written unless requested. It resumes when the node is dropped.
 async fn suspend_background_writer(node: &Node) {
-    let pid = node.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'").await;
+    let pid = node.query("SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'").await;
     kill(Pid::from_raw(pid.parse().expect("a pid")), Signal::SIGSTOP).expect("the signal is sent");
 }
 
@@ -48,24 +48,24 @@ async fn rewind_from_idle_leader(lab: Lab) {
     second.follow(&first).await;
     second.eventually_catches_up_with(&first).await;
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
-    assert_eq!(second.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
-    second.must("CREATE TABLE t AS SELECT 1 AS n").await;
+    assert_eq!(second.postgres.promote(WAIT_TIMEOUT, &Cancel::never()).await, PromoteOutcome::Promoted);
+    second.query("CREATE TABLE t AS SELECT 1 AS n").await;
     // The first read of a row may set a hint bit, and the first one after a checkpoint is WAL-logged. Set them all now.
-    second.must("VACUUM").await;
+    second.query("VACUUM").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
     suspend_background_writer(&second).await;
     // Right after a WAL switch, the insert position is just past a page header, where no record ends.
-    second.must("SELECT pg_switch_wal()").await;
+    second.query("SELECT pg_switch_wal()").await;
 
     first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
     assert_eq!(first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     let needed = first.postgres.control_data(soon()).await.expect("a control file").minimum_recovery_end;
     let plan = first.follow_plan(&second);
-    if second.must("SELECT current_setting('server_version_num')::int < 140000").await == "t" {
+    if second.query("SELECT current_setting('server_version_num')::int < 140000").await == "t" {
         // Before 14, `pg_rewind` creates a temporary table on its source, so the WAL that the node needs has always been written.
         first.follow(&second).await;
         first.eventually_catches_up_with(&second).await;
-        assert_eq!(first.must("SELECT n FROM t").await, "1");
+        assert_eq!(first.query("SELECT n FROM t").await, "1");
         return;
     }
     let outcome = first.postgres.follow(&plan, false, Some(Duration::from_secs(1)), &Cancel::never()).await;
@@ -95,7 +95,7 @@ async fn rewind_from_idle_leader(lab: Lab) {
         replayed => Err(format!("{replayed} of {written}")),
     })
     .await;
-    assert_eq!(first.must("SELECT n FROM t").await, "1");
+    assert_eq!(first.query("SELECT n FROM t").await, "1");
 }
 
 /// A standby waits for its retry interval after the upstream restarts. The interval is so long that only SIGHUP can end the wait within the
@@ -125,7 +125,7 @@ async fn restarted_upstream(lab: Lab) {
 
     standby.postgres.nudge().await;
     standby.eventually_streams().await;
-    primary.must("CREATE TABLE t AS SELECT 1").await;
+    primary.query("CREATE TABLE t AS SELECT 1").await;
     standby.eventually_has("SELECT count(*) FROM t", "1").await;
     assert!(!reloads.exists(), "`nudge` runs no callback");
 }
@@ -139,12 +139,12 @@ async fn unresponsive_upstream(lab: Lab) {
     let upstream = Upstream { port: Some(silent.local_addr().expect("an address").port()), ..primary.upstream() };
     let plan = FollowPlan { upstream: Some(upstream), ..standby.follow_plan(&primary) };
     assert_eq!(standby.postgres.follow(&plan, false, None, &Cancel::never()).await, StartOutcome::Running);
-    let (first, _) = timeout(PATIENCE, silent.accept()).await.expect("the receiver connects").expect("a connection");
+    let (first, _) = timeout(WAIT_TIMEOUT, silent.accept()).await.expect("the receiver connects").expect("a connection");
 
     standby.postgres.end_wal_receiver().await;
     standby.postgres.nudge().await;
 
-    let (_second, _) = timeout(PATIENCE, silent.accept()).await.expect("another receiver").expect("a connection");
+    let (_second, _) = timeout(WAIT_TIMEOUT, silent.accept()).await.expect("another receiver").expect("a connection");
     drop(first);
 }
 

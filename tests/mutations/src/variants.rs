@@ -51,7 +51,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "the fence stops PostgreSQL at the end of the lease, leaving no time for the shutdown",
-        changes: &[change("driver/fence.rs", "earliest_expiry(lease).saturating_sub(GUARD)", "lease.valid_until()")],
+        changes: &[change("driver/fence.rs", "earliest_expiry(lease).saturating_sub(STOP_MARGIN)", "lease.valid_until()")],
     },
     Variant {
         name: "lease-counted-from-the-answer",
@@ -79,7 +79,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "the watchdog is fed regardless of the age of the renewal",
-        changes: &[change("driver/watchdog.rs", "lease.sent_at() + patience", "self.clock.now() + patience")],
+        changes: &[change("driver/watchdog.rs", "lease.sent_at() + margin", "self.clock.now() + margin")],
     },
     Variant {
         name: "lease-outlives-a-shorter-ttl",
@@ -103,7 +103,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "a restart starts a primary whose lease has expired",
-        changes: &[change("driver/jobs/tasks.rs", "Task::Restart { .. } if «self.would_start_without_the_lock()»", "false")],
+        changes: &[change("driver/jobs/tasks.rs", "Task::Restart { .. } if «self.would_start_primary_without_lock()»", "false")],
     },
     Variant {
         name: "restart-of-a-demoted-primary",
@@ -367,14 +367,18 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "rewind",
         fault: "a diverged standby counts as not diverged",
-        changes: &[change("decide/divergence/rewind.rs", "facts.local_lsn > left.lsn", "false")],
+        changes: &[change("decide/divergence/rewind.rs", "facts.local_lsn > switch.lsn", "false")],
     },
     Variant {
         name: "divergence-of-a-primary",
         harm: Harm::Availability,
         rule: "rewind",
         fault: "a diverged former primary counts as not diverged",
-        changes: &[change("decide/divergence/rewind.rs", "facts.local_lsn >= left.lsn || facts.checkpoint_end != Some(left.lsn)", "false")],
+        changes: &[change(
+            "decide/divergence/rewind.rs",
+            "facts.local_lsn >= switch.lsn || facts.checkpoint_end != Some(switch.lsn)",
+            "false",
+        )],
     },
     Variant {
         name: "rewind-before-the-checkpoint",
@@ -395,7 +399,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X16",
         fault: "a synchronous standby is reinitialized while commits wait for it",
-        changes: &[change("driver/jobs/confirm.rs", "self.leave_sync_duty(Data::Discarded).await", "()")],
+        changes: &[change("driver/jobs/confirm.rs", "self.leave_sync_set(Data::Discarded).await", "()")],
     },
     Variant {
         name: "late-member-key",
@@ -441,7 +445,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "the leader waits for failsafe acknowledgements beyond the end of its lease",
         changes: &[change(
             "driver/failsafe.rs",
-            "left.saturating_sub(FOR_THE_STOP.min(left / 4))",
+            "left.saturating_sub(SHUTDOWN_RESERVE.min(left / 4))",
             "self.settings.global.retry_timeout * 2",
         )],
     },
@@ -485,7 +489,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "failsafe",
         fault: "a node that is not in `/failsafe` acquires the lock",
-        changes: &[change("decide/election/eligibility.rs", "failsafe::keeps_out(self.view, &node.name)", "false")],
+        changes: &[change("decide/election/eligibility.rs", "failsafe::excludes(self.view, &node.name)", "false")],
     },
     // ---- synchronous modes -------------------------------------------------------------------------------------------
     Variant {
@@ -651,7 +655,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "a missing postmaster counts as proof that no process can commit",
         changes: &[change(
             "driver/fenced.rs",
-            "self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS)).await",
+            "self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS_TIMEOUT)).await",
             "!server.postmaster.is_running()",
         )],
     },
@@ -667,7 +671,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X30",
         fault: "a standby acquires the lock in a wiped store while the former lease is still valid",
-        changes: &[change("decide/election/backoff.rs", "rollback::former_lease_may_run(c)", "false")],
+        changes: &[change("decide/election/backoff.rs", "rollback::former_lease_may_be_valid(c)", "false")],
     },
     Variant {
         name: "restored-sync-key-elects",
@@ -888,7 +892,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "a primary that starts without voters leaves them in `/sync`",
         changes: &[change(
             "decide/sync/promotion.rs",
-            "..«SyncRecord::default()» }, names: nobody",
+            "..«SyncRecord::default()» }, names: without_standbys",
             "SyncRecord { standbys: former.sorted(), ..SyncRecord::default() }",
         )],
     },

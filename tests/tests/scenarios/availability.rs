@@ -210,7 +210,7 @@ async fn agent_shutdown_does_not_wait_for_hung_primary(store: StoreKind) -> Resu
     cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `a_full_disk_and_a_crash_loop_fail_a_primary_if_configured`.
+/// Covered in CI by `full_disk_and_crash_loop_fail_primary_if_configured`.
 #[scenario(extended(etcd), safety)]
 async fn crash_loop_triggers_handover_if_configured(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"max_crashes": 2}});
@@ -251,7 +251,7 @@ async fn full_disk_triggers_handover_if_configured(store: StoreKind) -> Result<(
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_running_leader_stops_only_after_the_candidate_has_replayed`.
+/// Covered in CI by `leader_stops_only_after_candidate_has_replayed`.
 #[scenario(extended(etcd), safety)]
 async fn switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;

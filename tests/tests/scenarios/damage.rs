@@ -82,7 +82,7 @@ async fn switchover_request_with_unparsable_time_is_ignored(store: StoreKind) ->
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_leader_writes_the_configuration_that_the_store_has_lost`.
+/// Covered in CI by `leader_restores_missing_config_key`.
 /// Must hold: case 11
 #[scenario(extended(etcd, raft), safety)]
 async fn leader_repopulates_a_wiped_store(store: StoreKind) -> Result<()> {

@@ -81,7 +81,7 @@ async fn leader_restarted_on_a_full_disk_is_replaced(store: StoreKind) -> Result
 }
 
 /// The old primary's WAL ends with the first part of a record, and the new timeline begins at the start of that record.
-/// Covered in CI by `segment_is_switched_for_an_incomplete_record`.
+/// Covered in CI by `wal_segment_is_switched_for_incomplete_record`.
 #[scenario(extended(etcd), safety)]
 async fn standby_with_an_incomplete_record_rejoins_an_idle_primary(store: StoreKind) -> Result<()> {
     let Some(builder) = with_small_volume(store) else { return Ok(()) };

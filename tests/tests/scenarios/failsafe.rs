@@ -118,7 +118,7 @@ async fn promise_record(cluster: &Cluster, node: &Node) -> Result<Value> {
     .await
 }
 
-/// Covered in CI by `a_primary_stops_when_somebody_does_not`.
+/// Covered in CI by `primary_stops_unless_all_members_acknowledge`.
 /// Must hold: case 93
 #[scenario(extended, safety)]
 async fn unreachable_replica_ends_failsafe_mode() -> Result<()> {
@@ -140,7 +140,7 @@ async fn unreachable_replica_ends_failsafe_mode() -> Result<()> {
 }
 
 /// Only the leader loses the store. Its lock expires, but no replica acquires it.
-/// Covered in CI by `hard_case_94_a_view_without_a_leader_is_completed_with_the_one_that_was_promised`.
+/// Covered in CI by `replica_follows_acknowledged_leader_after_lock_expires`.
 /// Must hold: case 94
 #[scenario(extended, safety)]
 async fn leader_partitioned_from_store_is_not_replaced() -> Result<()> {

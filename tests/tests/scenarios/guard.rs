@@ -93,7 +93,7 @@ async fn fencing_margin_covers_clock_drift_at_long_ttl() -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `hard_case_20_frozen_leader_is_replaced_and_demotes_on_resume`.
+/// Covered in CI by `frozen_leader_is_replaced_and_demotes_on_resume`.
 /// Must hold: B1, B2
 #[scenario(extended, safety)]
 async fn frozen_agents_primary_keeps_running_without_guard() -> Result<()> {

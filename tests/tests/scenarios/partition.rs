@@ -47,7 +47,7 @@ async fn leader_without_store_steps_down_before_lock_expiry(store: StoreKind) ->
     cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `a_standby_goes_on`.
+/// Covered in CI by `standby_keeps_running_during_store_outage`.
 #[scenario(extended(etcd, raft), safety)]
 async fn isolated_replica_does_not_affect_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).with_links().start().await?;

@@ -38,7 +38,7 @@ pub(crate) async fn eventually_pause_is(cluster: &Cluster, paused: bool) -> Resu
 }
 
 /// PostgreSQL is not restarted, and no replica is promoted, until the cluster is resumed.
-/// Covered in CI by `a_stopped_server_is_not_started`.
+/// Covered in CI by `stopped_server_is_not_started_while_paused`.
 /// Must hold: SAF18, E4
 #[scenario(extended(etcd, raft), safety)]
 async fn crashed_primary_in_pause_causes_no_failover(store: StoreKind) -> Result<()> {
@@ -90,7 +90,7 @@ async fn agent_restart_in_pause_leaves_postgresql_running(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `in_pause_a_leader_refuses_a_switchover_without_candidate`.
+/// Covered in CI by `paused_leader_refuses_switchover_without_candidate`.
 #[scenario(extended(etcd, raft), safety)]
 async fn switchover_in_pause_requires_a_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
@@ -111,7 +111,7 @@ async fn switchover_in_pause_requires_a_candidate(store: StoreKind) -> Result<()
 }
 
 /// Before the promotion, the paused primary survives a store outage that is longer than the `ttl`.
-/// Covered in CI by `hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound`.
+/// Covered in CI by `manually_promoted_node_leads_and_former_primary_is_rewound`.
 /// Must hold: E4
 #[scenario(extended(etcd), safety)]
 async fn manually_promoted_replica_is_rewound_after_resume(store: StoreKind) -> Result<()> {

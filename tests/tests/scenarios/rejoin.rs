@@ -119,7 +119,7 @@ async fn diverged_primary_is_recloned_if_rewind_is_disabled(store: StoreKind) ->
 }
 
 /// The configuration allows neither a rewind nor the removal of the data directory, so the node cannot rejoin by itself.
-/// Covered in CI by `what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so`.
+/// Covered in CI by `unrewindable_replica_is_reinitialized_if_configured`.
 /// Must hold: SAF14
 #[scenario(extended(etcd, raft), safety)]
 async fn diverged_primary_keeps_data_without_rewind_or_removal(store: StoreKind) -> Result<()> {

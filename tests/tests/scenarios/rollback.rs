@@ -105,7 +105,7 @@ async fn standbys_wait_for_primary_after_store_wipe(store: StoreKind) -> Result<
     cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it`.
+/// Covered in CI by `restarted_standby_waits_for_manual_failover_after_store_wipe`.
 #[scenario(extended(raft), safety)]
 async fn manual_failover_recovers_wiped_store_without_primary(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_with_first_as_leader().await?;

@@ -79,7 +79,7 @@ async fn roles(cluster: &Cluster) -> Result<Vec<(String, String)>> {
 }
 
 /// The timeline comparison with the upstream cluster tries all of its hosts, and finds the primary among them.
-/// Covered in CI by `who_wins_the_race_becomes_the_standby_leader`.
+/// Covered in CI by `election_winner_becomes_standby_leader`.
 /// Must hold: SAF19, G5, case 60
 #[scenario(extended(etcd), safety)]
 async fn standby_cluster_survives_leader_and_upstream_loss(store: StoreKind) -> Result<()> {

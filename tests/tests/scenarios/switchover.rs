@@ -60,7 +60,7 @@ async fn control_tool_switches_over_and_back(store: StoreKind) -> Result<()> {
 }
 
 /// A refused request leaves the leader and the `failover` key unchanged.
-/// Covered in CI by `candidates_by_mode`.
+/// Covered in CI by `candidates_depend_on_synchronous_mode`.
 /// Must hold: G4
 #[scenario(extended(etcd, raft), safety)]
 async fn invalid_switchover_is_refused_with_a_reason(store: StoreKind) -> Result<()> {
@@ -93,7 +93,7 @@ async fn invalid_switchover_is_refused_with_a_reason(store: StoreKind) -> Result
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `without_other_members_it_is_not_possible`.
+/// Covered in CI by `switchover_without_other_members_is_rejected`.
 #[scenario(extended(etcd, raft), safety)]
 async fn leader_without_replicas_refuses_switchover(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).start().await?;
@@ -123,7 +123,7 @@ async fn manual_failover_promotes_the_candidate(store: StoreKind) -> Result<()> 
 }
 
 /// The primary is not restarted.
-/// Covered in CI by `a_running_leader_stops_only_after_the_candidate_has_replayed`.
+/// Covered in CI by `leader_stops_only_after_candidate_has_replayed`.
 /// Must hold: X31
 #[scenario(extended, safety)]
 async fn switchover_to_non_streaming_candidate_is_refused() -> Result<()> {

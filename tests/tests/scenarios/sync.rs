@@ -110,7 +110,7 @@ impl Drop for FrozenProcess {
     }
 }
 
-/// Covered in CI by `hard_case_73_voter_with_missing_commits_is_not_promoted`.
+/// Covered in CI by `voter_with_missing_commits_is_not_promoted`.
 /// Must hold: case 73, SAF8
 #[scenario(extended(etcd, raft), safety)]
 async fn voter_missing_acknowledged_commits_loses_the_election(store: StoreKind) -> Result<()> {
@@ -248,7 +248,7 @@ async fn primary_without_standbys_blocks_only_in_strict_mode(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_quorum_is_reached_from_nothing_from_the_named_mode_and_from_an_older_quorum`.
+/// Covered in CI by `quorum_mode_converges_from_different_initial_states`.
 /// Must hold: case 80, P17-2, F4
 #[scenario(extended(etcd, raft), safety)]
 async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Result<()> {
@@ -309,7 +309,7 @@ async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Res
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_standby_that_gives_up_its_duty_is_replaced`.
+/// Covered in CI by `synchronous_standby_tagged_nosync_is_replaced`.
 /// Must hold: case 64, P17-6
 #[scenario(extended(etcd, raft), safety)]
 async fn synchronous_standby_hands_over_role_before_restart(store: StoreKind) -> Result<()> {

@@ -21,7 +21,7 @@ pub(in crate::cli) struct Command {
 }
 
 /// The exit status and output of a program.
-pub(in crate::cli) struct Finished {
+pub(in crate::cli) struct CommandOutput {
     pub(in crate::cli) is_success: bool,
     pub(in crate::cli) stdout: String,
     pub(in crate::cli) stderr: String,
@@ -69,11 +69,11 @@ impl Command {
     }
 
     /// Removes the timeout. The time to start or stop a server depends on its data, and systemd supervises it.
-    pub(in crate::cli) fn without_limit(self) -> Self {
+    pub(in crate::cli) fn without_timeout(self) -> Self {
         Self { timeout: Duration::MAX, ..self }
     }
 
-    pub(in crate::cli) async fn finish(mut self) -> Result<Finished> {
+    pub(in crate::cli) async fn finish(mut self) -> Result<CommandOutput> {
         let name = &self.name;
         let spawned = self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.with_context(|| format!("cannot run {name}"))?;
@@ -87,13 +87,13 @@ impl Command {
         let output = tokio::time::timeout(self.timeout, work).await;
         let output = output.ok().with_context(|| format!("{name} has not ended within {} s", self.timeout.as_secs()))??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        Ok(Finished { is_success: output.status.success(), stdout: text(&output.stdout), stderr: text(&output.stderr) })
+        Ok(CommandOutput { is_success: output.status.success(), stdout: text(&output.stdout), stderr: text(&output.stderr) })
     }
 
     /// Runs the program and returns its standard output. Fails if its exit status is not zero.
     pub(in crate::cli) async fn run(self) -> Result<String> {
         let name = self.name.clone();
-        let Finished { is_success, stdout, stderr } = self.finish().await?;
+        let CommandOutput { is_success, stdout, stderr } = self.finish().await?;
         ensure!(is_success, "{name} failed: {}", if stderr.is_empty() { stdout } else { stderr });
         Ok(stdout)
     }

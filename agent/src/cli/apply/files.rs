@@ -6,13 +6,13 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::occupant::Occupant;
-use crate::cli::bundle::edits::{Own, Replacement, changed_keys, must_write};
+use crate::cli::bundle::edits::{CustomLayer, Replacement, changed_keys, must_write};
 use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, ENCRYPTION_KEY, Retention, SCRIPTS};
 use crate::cli::bundle::state::State;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Baselines, Bundle, Files, Layer, RECOVERY, baseline, is_layer, settings_in};
 use crate::cli::init::adopt;
-use crate::cli::init::render::INSTALLED;
+use crate::cli::init::render::INSTALL_DIR;
 
 /// The state of the files after a run.
 pub(super) struct Outcome {
@@ -62,7 +62,7 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
     };
     outcome.ensure_layers_unedited(bundle)?;
     if let Some(key) = bundle.files.get(ENCRYPTION_KEY) {
-        pgbackrest::ensure_key_stays(&path_of(ENCRYPTION_KEY), present.get(ENCRYPTION_KEY).map(String::as_str), key)?;
+        pgbackrest::ensure_key_unchanged(&path_of(ENCRYPTION_KEY), present.get(ENCRYPTION_KEY).map(String::as_str), key)?;
     }
     for name in state.iter().flat_map(|state| state.baselines.keys()).filter(|name| is_layer(name) && !bundle.files.contains_key(*name)) {
         outcome.remove(name);
@@ -126,7 +126,7 @@ impl Outcome {
     fn replace(&mut self, bundle: &Bundle, name: &str, syntax: Syntax, keeps_edits: bool) -> Result<()> {
         let local = Layer::Local.of(name);
         let custom_layer =
-            |file: String, files: &Files, may_conflict| Own { path: path_of(&file), text: files.get(&file).cloned(), may_conflict };
+            |file: String, files: &Files, may_conflict| CustomLayer { path: path_of(&file), text: files.get(&file).cloned(), may_conflict };
         // For files other than YAML, `quorate init` has already merged the description's layers.
         let inherited = [Layer::All, Layer::Member].into_iter().filter(|_| syntax == Syntax::Yaml);
         let mut layers = Vec::from_iter(inherited.map(|layer| custom_layer(layer.of(name), &bundle.files, false)));
@@ -138,7 +138,7 @@ impl Outcome {
             baselines: self.former_baselines.get(name).map_or(&[], Vec::as_slice),
             present: self.files.get(name).map(String::as_str).filter(|_| keeps_edits),
             generated,
-            own: &layers,
+            layers: &layers,
             known_partners: &bundle.manifest.known_partners,
         };
         let replaced = replacement.decide()?;
@@ -189,17 +189,20 @@ impl Outcome {
             location => *location != self.settings["quorate"]["backup"]["repository"],
         };
 
-        let installed = present.get(CONFIGURATION).filter(|text| pgbackrest::is_installed_copy(text));
+        let installed = present.get(CONFIGURATION).filter(|text| pgbackrest::is_legacy_configuration(text));
         if let Some((text, baselines)) = installed.zip(self.former_baselines.get(CONFIGURATION)) {
             let local = Layer::Local.of(CONFIGURATION);
-            let own =
-                pgbackrest::layers().map(|layer| Own { path: path_of(&layer), text: self.files.get(&layer).cloned(), may_conflict: false });
+            let own = pgbackrest::layers().map(|layer| CustomLayer {
+                path: path_of(&layer),
+                text: self.files.get(&layer).cloned(),
+                may_conflict: false,
+            });
             let edits = pgbackrest::edits_in(text, &path_of(CONFIGURATION), baselines, &own)?;
             self.baselines.insert(CONFIGURATION.to_owned(), baselines.clone());
             self.files.extend(edits.map(|edits| (local, edits)));
         }
         pgbackrest::ensure_no_conflict(present, &self.files, has_moved)?;
-        let unused = pgbackrest::unused_scripts(present, &self.settings, INSTALLED)?;
+        let unused = pgbackrest::unused_scripts(present, &self.settings, INSTALL_DIR)?;
         // PostgreSQL runs the scripts until the agent has loaded the new settings.
         if installed.is_none() {
             self.files.retain(|name, _| !unused.contains(&name.as_str()));
@@ -248,10 +251,10 @@ impl Outcome {
 
 /// Returns the retention configured in `files`, if they still include the pgBackRest configuration that an earlier version installed.
 pub(super) fn retention_in(files: &Files) -> Result<Option<Retention>> {
-    let installed = files.get(CONFIGURATION).filter(|text| pgbackrest::is_installed_copy(text));
+    let installed = files.get(CONFIGURATION).filter(|text| pgbackrest::is_legacy_configuration(text));
     installed.map(|text| pgbackrest::retention_in(text, &path_of(CONFIGURATION))).transpose()
 }
 
 fn path_of(name: &str) -> String {
-    format!("{INSTALLED}/{name}")
+    format!("{INSTALL_DIR}/{name}")
 }

@@ -17,8 +17,8 @@ use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, Retention};
 use crate::cli::bundle::state::{self, Activation, State};
 use crate::cli::bundle::{Bundle, Files, Layer, RECOVERY, to_json};
 use crate::cli::cluster::{CA_CERT, Identity, Kind};
-use crate::cli::directory::{Directory, aside};
-use crate::cli::init::render::INSTALLED;
+use crate::cli::directory::{Directory, aside_path};
+use crate::cli::init::render::INSTALL_DIR;
 use crate::volumes::mounts::Mounts;
 
 /// The settings that a service reads only when it starts.
@@ -66,13 +66,13 @@ pub(super) struct Installation<'a> {
 }
 
 fn install_directory() -> Directory {
-    Directory::unlocked(INSTALLED.into())
+    Directory::unlocked(INSTALL_DIR.into())
 }
 
 fn read_state(kind: Kind) -> Result<Option<State>> {
     let name = State::file(kind);
     let state = install_directory().read_if_present(&name)?.map(|text| State::parse(&text)).transpose();
-    state.with_context(|| format!("cannot use {INSTALLED}/{name}"))
+    state.with_context(|| format!("cannot use {INSTALL_DIR}/{name}"))
 }
 
 fn read_files(names: impl IntoIterator<Item = String>) -> Result<Files> {
@@ -193,7 +193,7 @@ impl<'a> Installation<'a> {
         let server = verify::listener(&self.outcome.settings, "/postgresql/listen");
         if let Some((_, port)) = server {
             self.report.version = Some(verify::programs(&self.outcome.settings, &self.service.user).await?);
-            self.packaged = servers::in_the_way(port, adopted).await?;
+            self.packaged = servers::conflicting_servers(port, adopted).await?;
         }
         if let Some(adopted) = adopted.filter(|_| self.occupant == Occupant::Vacant) {
             self.users_script = servers::users_script(self.bundle, adopted, &self.service.user).await?;
@@ -216,7 +216,7 @@ impl<'a> Installation<'a> {
             );
         }
         for directory in self.directories().into_iter().filter(|path| Some(path.as_path()) != adopted && verify::has_content(path)) {
-            let is_movable = self.occupant == Occupant::FormerMember && Mounts::read().lacks(&directory) && !directory.is_symlink();
+            let is_movable = self.occupant == Occupant::FormerMember && Mounts::read().is_unmounted(&directory) && !directory.is_symlink();
             ensure!(
                 is_movable,
                 "{} holds data, and a new member starts empty\n\nhint: if no cluster needs them, stop their server and move them away",
@@ -299,7 +299,7 @@ impl<'a> Installation<'a> {
             servers::create_users(script, server, &self.service.user).await?;
         }
         for path in &self.leftovers {
-            fs::rename(path, aside(path)).with_context(|| format!("cannot move {}", path.display()))?;
+            fs::rename(path, aside_path(path)).with_context(|| format!("cannot move {}", path.display()))?;
         }
         self.write_files()?;
         if self.bundle.kind() == Kind::Router {

@@ -97,6 +97,6 @@ async fn lock(kind: Kind) -> Result<File> {
         }
         let busy_error =
             |_| anyhow!("another `quorate deploy` or `quorate apply` is working on this host\n\nhint: wait until it has ended");
-        wait.again("").await.map_err(busy_error)?;
+        wait.sleep_or_fail("").await.map_err(busy_error)?;
     }
 }

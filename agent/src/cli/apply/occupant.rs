@@ -8,7 +8,7 @@ use crate::cli::bundle::state::State;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Bundle, Files};
 use crate::cli::cluster::{CA_CERT, Identity, Kind};
-use crate::cli::init::render::INSTALLED;
+use crate::cli::init::render::INSTALL_DIR;
 
 /// The member whose files are installed on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub(super) fn identify(bundle: &Bundle, state: Option<&State>, present: &Files) 
     let is_empty = !is_installed && !present.contains_key(&kind.copy_of(CA_CERT));
     ensure!(
         is_descendant || is_empty || trusts(present, kind, cluster_ca),
-        "{INSTALLED} has the files of another cluster, or of another directory for a cluster of this name\n\n\
+        "{INSTALL_DIR} has the files of another cluster, or of another directory for a cluster of this name\n\n\
          hint: use the directory that created that cluster; if it is lost, see \"Lost directory\" in the manual. \
-         Only if that cluster is gone for good, stop its service and move {INSTALLED} away"
+         Only if that cluster is gone for good, stop its service and move {INSTALL_DIR} away"
     );
     let installed = match state {
         Some(state) => {
@@ -52,7 +52,7 @@ pub(super) fn identify(bundle: &Bundle, state: Option<&State>, present: &Files) 
         return Ok(Occupant::FormerMember);
     }
     bail!(
-        "this is the host of the {kind} `{}`, not of `{}`\n\nhint: check the address; if that member has left, move {INSTALLED} away",
+        "this is the host of the {kind} `{}`, not of `{}`\n\nhint: check the address; if that member has left, move {INSTALL_DIR} away",
         installed.name,
         manifest.member.name
     )
@@ -73,7 +73,7 @@ pub(super) fn has_member(member: &Identity, ca: &str, state: Option<&State>, pre
 /// the member's name.
 fn unrecorded_member(present: &Files, expected: &Identity, former_members: &[Identity]) -> Result<Identity> {
     let (kind, file) = (expected.kind, expected.kind.configuration());
-    let settings = Syntax::Yaml.parse(present.get(&file).map_or("", String::as_str), &format!("{INSTALLED}/{file}"))?;
+    let settings = Syntax::Yaml.parse(present.get(&file).map_or("", String::as_str), &format!("{INSTALL_DIR}/{file}"))?;
     let name = (kind == Kind::Node).then(|| ha_engine::settings::values::text(&settings["name"]));
     let is_match = |member: &Identity| member.kind == kind && name.as_ref().is_none_or(|name| *name == member.name);
     let former = former_members.iter().find(|former| former.id.is_empty() && is_match(former));

@@ -14,8 +14,8 @@ use super::service::{PGBOUNCER, install_drop_in, property, systemctl};
 use crate::cli::bundle::Bundle;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::cluster::Kind;
-use crate::cli::directory::{self, aside};
-use crate::cli::init::render::INSTALLED;
+use crate::cli::directory::{self, aside_path};
+use crate::cli::init::render::INSTALL_DIR;
 
 const FILE: &str = "pgbouncer.ini";
 const PACKAGED_FILE: &str = "/etc/pgbouncer/pgbouncer.ini";
@@ -86,7 +86,7 @@ pub(in crate::cli) async fn raise_file_limit_of(pid: u32, user: &User) -> Result
 }
 
 fn is_linked() -> bool {
-    fs::read_link(PACKAGED_FILE).is_ok_and(|target| target == Path::new(INSTALLED).join(FILE))
+    fs::read_link(PACKAGED_FILE).is_ok_and(|target| target == Path::new(INSTALL_DIR).join(FILE))
 }
 
 /// Fails if the installed PgBouncer already serves databases. The package's sample file configures none.
@@ -110,9 +110,9 @@ pub(super) fn link() -> Result<()> {
     }
     let replace = || {
         if path.symlink_metadata().is_ok() {
-            fs::rename(path, aside(path))?;
+            fs::rename(path, aside_path(path))?;
         }
-        symlink(Path::new(INSTALLED).join(FILE), path)
+        symlink(Path::new(INSTALL_DIR).join(FILE), path)
     };
     replace().with_context(|| format!("cannot replace {PACKAGED_FILE}"))
 }

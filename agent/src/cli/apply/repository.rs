@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use nix::unistd::User;
 
-use super::command::{Command, Finished, is_installed};
+use super::command::{Command, CommandOutput, is_installed};
 use crate::cli::bundle::Manifest;
 use crate::cli::bundle::pgbackrest::CONFIGURATION;
 use crate::cli::cluster::Kind;
@@ -17,7 +17,7 @@ pub(in crate::cli) fn ensure_pgbackrest() -> Result<()> {
 }
 
 /// Runs pgBackRest as an agent would with the files in `staged`. Runs as `user` and not as root, because `user` can edit those files.
-async fn try_pgbackrest(user: &User, staged: &Path, arguments: &[&str]) -> Result<Finished> {
+async fn try_pgbackrest(user: &User, staged: &Path, arguments: &[&str]) -> Result<CommandOutput> {
     let program = Command::as_user(user, &std::env::current_exe()?.to_string_lossy());
     program.args([WRAPPER, "try"]).args([staged.join(Kind::Node.configuration())]).args(arguments).finish().await
 }

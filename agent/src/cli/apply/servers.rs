@@ -26,7 +26,7 @@ pub(super) struct Packaged {
 }
 
 /// Returns the packaged servers that must stop because they use the node's `port`. Fails if one has data and is not being adopted.
-pub(super) async fn in_the_way(port: u16, adopted: Option<&Adopted>) -> Result<Vec<Packaged>> {
+pub(super) async fn conflicting_servers(port: u16, adopted: Option<&Adopted>) -> Result<Vec<Packaged>> {
     if !is_installed("pg_lsclusters") {
         return Ok(Vec::new());
     }
@@ -77,7 +77,7 @@ impl Packaged {
     pub(super) async fn stop(&self) -> Result<()> {
         fs::write(self.start_conf(), "manual\n")?;
         if self.is_running {
-            Command::new("pg_ctlcluster").args([&self.version, &self.name, "stop"]).without_limit().run().await?;
+            Command::new("pg_ctlcluster").args([&self.version, &self.name, "stop"]).without_timeout().run().await?;
         }
         Ok(())
     }
@@ -94,7 +94,7 @@ pub(super) async fn release_adopted(server: &Adopted) -> Result<()> {
     let environment = systemctl(&["show", "--property=Environment"], &[&unit]).run().await?;
     let data_dir = environment.split(['=', ' ']).skip_while(|word| *word != "PGDATA").nth(1);
     if data_dir.is_some_and(|data_dir| Path::new(data_dir) == Path::new(&server.data_dir)) {
-        systemctl(&["disable", "--now"], &[&unit]).without_limit().run().await?;
+        systemctl(&["disable", "--now"], &[&unit]).without_timeout().run().await?;
     }
     Ok(())
 }

@@ -77,7 +77,7 @@ impl Service {
     pub(super) async fn start(&self, directories: &[String]) -> Result<()> {
         let units = units(self.kind);
         if self.kind != Kind::Router {
-            let paths = Vec::from_iter(directories.iter().map(|path| unit_word(path))).join(" ");
+            let paths = Vec::from_iter(directories.iter().map(|path| quote_for_unit(path))).join(" ");
             install_drop_in(units[0], "mounts.conf", format!("[Unit]\nRequiresMountsFor={paths}\n")).await?;
         }
         systemctl(&["enable"], units).run().await?;
@@ -97,12 +97,12 @@ impl Service {
 
     /// Stops the member, and disables its start at boot.
     pub(super) async fn disable(&self) -> Result<()> {
-        systemctl(&["disable", "--now"], units(self.kind)).without_limit().run().await.map(drop)
+        systemctl(&["disable", "--now"], units(self.kind)).without_timeout().run().await.map(drop)
     }
 
     async fn run_for_each(&self, action: &str, units: &[&str]) -> Result<()> {
         for unit in units {
-            let outcome = systemctl(&[action], &[unit]).without_limit().run().await;
+            let outcome = systemctl(&[action], &[unit]).without_timeout().run().await;
             outcome.map_err(|error| anyhow::anyhow!("{error:#}\n\nhint: `journalctl -u {unit}` on that host shows the cause"))?;
         }
         Ok(())
@@ -123,7 +123,7 @@ pub(super) fn property<'a>(properties: &'a str, name: &str) -> &'a str {
 }
 
 /// Escapes and quotes `path` as one item of a setting in a unit file.
-pub(super) fn unit_word(path: &str) -> String {
+pub(super) fn quote_for_unit(path: &str) -> String {
     let word = path.replace('%', "%%");
     if word.contains([' ', '"', '\'', '\\']) { format!("\"{}\"", word.replace('\\', r"\\").replace('"', "\\\"")) } else { word }
 }

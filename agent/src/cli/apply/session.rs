@@ -17,9 +17,9 @@ use crate::cli::cluster::{Identity, Kind};
 /// The version of the requests and responses.
 pub(in crate::cli) const PROTOCOL: u32 = 2;
 /// The prefix of each response. Login scripts and `sudo` may print other lines.
-pub(in crate::cli) const MARK: &str = "quorate-session: ";
+pub(in crate::cli) const RESPONSE_PREFIX: &str = "quorate-session: ";
 /// How often `deploy` sends an empty line.
-pub(in crate::cli) const HEARTBEAT: Duration = Duration::from_secs(10);
+pub(in crate::cli) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time without input after which the session assumes that `deploy` has disconnected, and releases the lock.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum size of a request, in bytes.
@@ -32,17 +32,17 @@ pub(in crate::cli) enum Request {
     PrepareRepository(Bundle),
     Apply(Bundle),
     /// Checks whether the member is running on this host, or would start at boot.
-    Find(Resident),
+    Find(TargetMember),
     /// Reads the backup retention configured on the host, if it has the backup scripts of an earlier version.
     Retention,
-    Restart(Resident),
+    Restart(TargetMember),
     /// Stops the member permanently. Keeps its files and data.
-    Retire(Resident),
+    Retire(TargetMember),
 }
 
 /// A member, and the CA certificate of its cluster.
 #[derive(Deserialize, Serialize)]
-pub(in crate::cli) struct Resident {
+pub(in crate::cli) struct TargetMember {
     pub(in crate::cli) member: Identity,
     pub(in crate::cli) ca: String,
 }
@@ -83,15 +83,15 @@ async fn execute(request: Request) -> Result<Response> {
     match request {
         Request::Inspect(bundle) => return Ok(Response::Report(Installation::prepare(&bundle).await?.report)),
         Request::Apply(bundle) => return Ok(Response::Report(Installation::prepare(&bundle).await?.install().await?)),
-        Request::Find(Resident { member, ca }) => {
+        Request::Find(TargetMember { member, ca }) => {
             return Ok(Response::Found(service_of(&member, &ca).await?.is_some_and(|service| service.is_running || service.is_enabled)));
         }
         Request::Retention => return Ok(Response::Retention(installed_retention()?)),
         Request::PrepareRepository(bundle) => Installation::prepare(&bundle).await?.prepare_repository().await?,
-        Request::Restart(Resident { member, ca }) => {
+        Request::Restart(TargetMember { member, ca }) => {
             service_of(&member, &ca).await?.with_context(|| format!("{} is not installed here", member.name))?.restart().await?;
         }
-        Request::Retire(Resident { member, ca }) => {
+        Request::Retire(TargetMember { member, ca }) => {
             if let Some(service) = service_of(&member, &ca).await? {
                 service.disable().await?;
             }
@@ -101,7 +101,7 @@ async fn execute(request: Request) -> Result<Response> {
 }
 
 fn respond(response: &Response) -> Result<()> {
-    Ok(writeln!(std::io::stdout(), "\n{MARK}{}", serde_json::to_string(response)?)?)
+    Ok(writeln!(std::io::stdout(), "\n{RESPONSE_PREFIX}{}", serde_json::to_string(response)?)?)
 }
 
 fn read_lines() -> mpsc::Receiver<String> {

@@ -227,7 +227,7 @@ fn only_paths_on_unmounted_volumes_are_refused() {
     for (path, is_accepted) in [("/vol/my data/n1", false), ("/vol/my database", true), ("/vol/up/n1", true), ("/vol/old/n1", true)] {
         assert_eq!(verify::ensure_mounted(Path::new(path), fstab, &mounts).is_ok(), is_accepted, "{path}");
     }
-    assert_eq!(service::unit_word("/srv/100% \"x\""), r#""/srv/100%% \"x\"""#);
+    assert_eq!(service::quote_for_unit("/srv/100% \"x\""), r#""/srv/100%% \"x\"""#);
 }
 
 #[test]

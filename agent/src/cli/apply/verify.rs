@@ -15,13 +15,13 @@ use super::command::Command;
 use crate::cli::bundle::Files;
 use crate::cli::cluster::Kind;
 use crate::cli::directory::Directory;
-use crate::cli::init::render::INSTALLED;
+use crate::cli::init::render::INSTALL_DIR;
 use crate::cli::programs::{OLDEST_POSTGRESQL, SERVER_PROGRAMS, is_executable, major_version};
 use crate::volumes::mounts::Mounts;
 
 /// Returns the path in the setting at `pointer`, such as `/postgresql/data_dir`.
 pub(super) fn path_in(settings: &Value, pointer: &str) -> Option<PathBuf> {
-    Some(Path::new(INSTALLED).join(settings.pointer(pointer)?.as_str()?))
+    Some(Path::new(INSTALL_DIR).join(settings.pointer(pointer)?.as_str()?))
 }
 
 /// Verifies PostgreSQL's programs, and returns their major version.
@@ -55,7 +55,7 @@ pub(super) fn ensure_mounted(path: &Path, fstab: &str, mounts: &Mounts) -> Resul
     for mount_point in entries.filter_map(|line| line.split_whitespace().nth(1)).map(|field| field.replace(r"\040", " ")) {
         let real = Path::new(&mount_point).canonicalize().unwrap_or_else(|_| PathBuf::from(&mount_point));
         ensure!(
-            !(mount_point != "/" && path.starts_with(&mount_point) && mounts.lacks(&real)),
+            !(mount_point != "/" && path.starts_with(&mount_point) && mounts.is_unmounted(&real)),
             "{mount_point}, the volume of {}, is not mounted\n\nhint: mount it, or remove it from /etc/fstab",
             path.display()
         );
@@ -92,7 +92,7 @@ pub(super) fn stage(present: &Files, files: &Files, user: &User) -> Result<TempD
     let mut directory = Directory::unlocked(staged.path().to_owned()).owned_by(user.clone());
     let changed = Files::from_iter(files.clone().into_iter().filter(|(name, content)| present.get(name) != Some(content)));
     // Unchanged files are linked and not copied, so validation shows whether the service's user can read the originals.
-    for entry in fs::read_dir(INSTALLED).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(INSTALL_DIR).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_removed = present.contains_key(&name) && !files.contains_key(&name);
         if !is_removed && !changed.contains_key(&name) {
@@ -107,12 +107,12 @@ pub(super) fn stage(present: &Files, files: &Files, user: &User) -> Result<TempD
 /// Validates the staged configuration. Ignores findings about settings that already have a finding in the installed configuration.
 pub(super) async fn configuration(staged: &Path, kind: Kind, user: &User) -> Result<()> {
     let mut findings = findings_in(staged, kind, user).await?;
-    if !findings.is_empty() && Path::new(INSTALLED).join(kind.configuration()).exists() {
+    if !findings.is_empty() && Path::new(INSTALL_DIR).join(kind.configuration()).exists() {
         let setting = |finding: &String| finding.split(' ').next().filter(|word| !word.contains('/')).map(str::to_owned);
-        let known = Vec::from_iter(findings_in(Path::new(INSTALLED), kind, user).await?.iter().filter_map(setting));
+        let known = Vec::from_iter(findings_in(Path::new(INSTALL_DIR), kind, user).await?.iter().filter_map(setting));
         findings.retain(|finding| setting(finding).is_none_or(|setting| !known.contains(&setting)));
     }
-    let findings = findings.join("\n").replace(staged.to_string_lossy().as_ref(), INSTALLED);
+    let findings = findings.join("\n").replace(staged.to_string_lossy().as_ref(), INSTALL_DIR);
     ensure!(findings.is_empty(), "the new configuration is invalid:\n{findings}\n\nhint: correct your own settings");
     Ok(())
 }

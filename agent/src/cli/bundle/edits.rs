@@ -31,7 +31,7 @@ const POOLER_DEFAULTS: [&str; 3] =
 
 /// A file with the user's custom settings.
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct Own {
+pub(in crate::cli) struct CustomLayer {
     pub(in crate::cli) path: String,
     /// The content, or `None` if the file does not exist.
     pub(in crate::cli) text: Option<String>,
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Replacement<'a> {
     pub(in crate::cli) present: Option<&'a str>,
     pub(in crate::cli) generated: &'a str,
     /// The layers of custom settings, in order. Edits move to the last layer, but only if its file does not exist yet.
-    pub(in crate::cli) own: &'a [Own],
+    pub(in crate::cli) layers: &'a [CustomLayer],
     pub(in crate::cli) known_partners: &'a [String],
 }
 
@@ -68,7 +68,7 @@ impl Replacement<'_> {
         let generated = self.syntax.parse(self.generated, self.path)?;
         let baselines = self.baselines.iter().map(|text| self.syntax.parse(text, self.path)).collect::<Result<Vec<_>>>()?;
         let mut effective = generated.clone();
-        for own in self.own {
+        for own in self.layers {
             let Some(text) = &own.text else { continue };
             let layer = self.syntax.parse(text, &own.path)?;
             if own.may_conflict {
@@ -79,7 +79,7 @@ impl Replacement<'_> {
 
         let edits = self.edits(&baselines, &generated, &effective)?;
         let mut moved_edits = None;
-        if let Some(target) = self.own.last().filter(|_| !edits.is_empty()) {
+        if let Some(target) = self.layers.last().filter(|_| !edits.is_empty()) {
             if target.may_conflict {
                 ensure_no_conflict(&edits, &baselines, &generated, self.path)?;
             }

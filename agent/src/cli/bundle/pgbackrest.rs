@@ -8,7 +8,7 @@ use ha_engine::settings::Repository;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::edits::{Own, Replacement, changed_keys};
+use super::edits::{CustomLayer, Replacement, changed_keys};
 use super::syntax::{Syntax, patch};
 use super::{Files, Layer, baseline};
 
@@ -35,7 +35,7 @@ pub(in crate::cli) enum Retention {
 }
 
 /// Whether `text` is a configuration that an earlier version installed, and that no agent has replaced yet.
-pub(in crate::cli) fn is_installed_copy(text: &str) -> bool {
+pub(in crate::cli) fn is_legacy_configuration(text: &str) -> bool {
     !text.trim().is_empty() && !Repository::is_generated(text)
 }
 
@@ -54,10 +54,10 @@ pub(in crate::cli) fn retention_in(text: &str, path: &str) -> Result<Retention> 
 }
 
 /// Returns the new content of the last layer in `own`, if the installed configuration at `path` has edits that the layers lack.
-pub(in crate::cli) fn edits_in(present: &str, path: &str, baselines: &[String], own: &[Own]) -> Result<Option<String>> {
+pub(in crate::cli) fn edits_in(present: &str, path: &str, baselines: &[String], layers: &[CustomLayer]) -> Result<Option<String>> {
     // Without a baseline, every option counts as an edit by the user.
     let generated = baselines.first().map_or("", String::as_str);
-    let replacement = Replacement { path, syntax: Syntax::Ini, baselines, present: Some(present), generated, own, known_partners: &[] };
+    let replacement = Replacement { path, syntax: Syntax::Ini, baselines, present: Some(present), generated, layers, known_partners: &[] };
     Ok(replacement.decide()?.moved_edits)
 }
 
@@ -115,7 +115,7 @@ pub(in crate::cli) fn ensure_no_conflict(old: &Files, new: &Files, has_moved: bo
 }
 
 /// Fails if `new` would replace a different encryption key at `path`, which may be the only copy of that key.
-pub(in crate::cli) fn ensure_key_stays(path: &str, present: Option<&str>, new: &str) -> Result<()> {
+pub(in crate::cli) fn ensure_key_unchanged(path: &str, present: Option<&str>, new: &str) -> Result<()> {
     ensure!(
         present.is_none_or(|present| present.trim() == new.trim()),
         "{path} holds another encryption key, and no command replaces one\n\nhint: if no backup needs that key, move the file away"

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::edits::{Own, Replaced, Replacement, must_write};
+use super::edits::{CustomLayer, Replaced, Replacement, must_write};
 use super::*;
 
 const OLD: &str = "raft: {partner_addrs: ['a:1', 'b:1']}\npostgresql: {listen: a, parameters: {ssl: 'on'}}\nwatchdog: {safety_margin: 2}\n";
@@ -11,9 +11,9 @@ quorate: {backup: {repository: /srv}}
 watchdog: {safety_margin: 2}\n";
 
 fn replace(syntax: Syntax, [old, present, new]: [&str; 3], own: Option<&str>) -> Result<Replaced> {
-    let own = [Own { path: "own".to_owned(), text: own.map(str::to_owned), may_conflict: true }];
+    let own = [CustomLayer { path: "own".to_owned(), text: own.map(str::to_owned), may_conflict: true }];
     let known_partners = &["c:1".to_owned()];
-    Replacement { path: "file", syntax, baselines: &[old.to_owned()], present: Some(present), generated: new, own: &own, known_partners }
+    Replacement { path: "file", syntax, baselines: &[old.to_owned()], present: Some(present), generated: new, layers: &own, known_partners }
         .decide()
 }
 

@@ -217,7 +217,7 @@ impl Cluster {
             }
             ensure!(name != SETTINGS, "`{name}` is the directory of your own settings\n\nhint: choose another name");
             let mut new = Member::new(kind, name, host);
-            while self.members.iter().any(|member| member.has_ports_of(&new)) {
+            while self.members.iter().any(|member| member.shares_ports_with(&new)) {
                 new.offset += 1;
             }
             self.members.push(new);
@@ -371,7 +371,7 @@ impl Cluster {
 
     /// Returns the leaving member that must stop before `new` can start, because it has the same name or ports.
     pub(in crate::cli) fn predecessor_of(&self, new: &Member) -> Option<&Member> {
-        self.pending.leaving.iter().find(|old| old.name == new.name || old.has_ports_of(new))
+        self.pending.leaving.iter().find(|old| old.name == new.name || old.shares_ports_with(new))
     }
 
     /// Returns the Raft addresses for the configuration of `member`. The most recently added voters do not list each other, because
@@ -461,7 +461,9 @@ impl Cluster {
     }
 
     pub(in crate::cli) fn encrypts_backups(&self) -> bool {
-        self.backups.as_ref().is_some_and(|repository| self.encrypted_repositories.iter().any(|encrypted| encrypted.may_be(repository)))
+        self.backups
+            .as_ref()
+            .is_some_and(|repository| self.encrypted_repositories.iter().any(|encrypted| encrypted.may_be_same_as(repository)))
     }
 
     /// Returns the parent of the directories that `member` writes to, or `None` if it writes to the directory of its configuration.
@@ -521,7 +523,7 @@ impl Member {
     }
 
     /// Whether the two members listen on the same port, and so cannot run at the same time.
-    pub(in crate::cli) fn has_ports_of(&self, other: &Self) -> bool {
+    pub(in crate::cli) fn shares_ports_with(&self, other: &Self) -> bool {
         self.host == other.host && self.offset == other.offset && (self.kind == Kind::Router) == (other.kind == Kind::Router)
     }
 

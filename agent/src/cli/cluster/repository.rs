@@ -147,7 +147,7 @@ impl Repository {
     }
 
     /// Whether both may be the same repository. Ignores the endpoint, because one server can have several names.
-    pub(in crate::cli) fn may_be(&self, other: &Self) -> bool {
+    pub(in crate::cli) fn may_be_same_as(&self, other: &Self) -> bool {
         let resolved = |path: &str| std::fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
         match (self, other) {
             (Self::Directory(one), Self::Directory(other)) => resolved(one) == resolved(other),

@@ -97,7 +97,7 @@ fn set_up_and_run(options: &Options) -> Result<()> {
         };
         tokio::select! {
             result = demo => return result.map_err(|error| anyhow!("{error:#}\n{}", cluster.log_tails())),
-            () = signals.asked_to_stop() => {}
+            () = signals.stop_requested() => {}
             _ = signals.hangup.recv() => {}
         }
         ensure!(!options.once, "interrupted before the failover was verified");

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::description::Description;
 use super::live::{Live, Node, Peer};
-use crate::cli::init::CONTROL_TOOL;
+use crate::cli::init::CTL_CONFIG;
 use crate::config::review::Mistake;
 use crate::config::{Environment, LocalConfig};
 use crate::control::session::Session;
@@ -36,7 +36,7 @@ pub(super) struct Access {
 impl Access {
     /// Uses the description's passwords or, if `is_former` is set, those from before a pending rotation.
     pub(super) fn new(description: &Description, registry: &Registry, is_former: bool) -> Result<Self> {
-        let file = description.directory.path_of(CONTROL_TOOL);
+        let file = description.directory.path_of(CTL_CONFIG);
         let mut config = LocalConfig::load(Some(file.as_ref()), Environment::empty())?.with_registry(registry.clone());
         let has_raft = description.cluster.store.is_none();
         if is_former {

@@ -7,14 +7,14 @@ use ha_engine::settings::values;
 use serde_json::{Map, Value, json};
 
 use super::step::Step;
-use crate::cli::apply::session::Resident;
+use crate::cli::apply::session::TargetMember;
 use crate::cli::bundle::edits::changed_keys;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Bundle, Layer, to_json};
 use crate::cli::cluster::pending::Pending;
 use crate::cli::cluster::{CA_CERT, Cluster, DEFAULT_TTL, Kind, Member, SETTINGS};
 use crate::cli::directory::{Directory, absolute};
-use crate::cli::init::change::{FORMER, own_passwords};
+use crate::cli::init::change::{FORMER_SUFFIX, generated_password_files};
 use crate::cli::init::publish::{Certificates, publish};
 use crate::cli::init::render::REPLICATION_LIMITS;
 use crate::cli::init::{self, DEFAULT_DAYS, RECORD};
@@ -30,7 +30,7 @@ pub(super) struct Description {
 /// Returns the working directory if it describes a cluster, or else its only subdirectory that does.
 pub(super) fn find() -> Result<String> {
     let below = std::fs::read_dir(".")?.flatten().map(|entry| entry.path());
-    let candidates = Vec::from_iter(below.filter(|path| path.join(init::CONTROL_TOOL).exists() && path.join(RECORD).exists()));
+    let candidates = Vec::from_iter(below.filter(|path| path.join(init::CTL_CONFIG).exists() && path.join(RECORD).exists()));
     match &candidates[..] {
         _ if std::path::Path::new(RECORD).exists() => absolute("."),
         [only] => absolute(&only.to_string_lossy()),
@@ -55,8 +55,8 @@ impl Description {
 
     /// Records that the pending change is deployed.
     pub(super) fn finish(&mut self) -> Result<()> {
-        for file in own_passwords(&self.cluster) {
-            self.directory.remove(&format!("{file}{FORMER}"));
+        for file in generated_password_files(&self.cluster) {
+            self.directory.remove(&format!("{file}{FORMER_SUFFIX}"));
         }
         self.cluster.pending = Pending::default();
         self.save()
@@ -98,13 +98,13 @@ impl Description {
         self.bundles.get(&member.name).expect("every member has a directory")
     }
 
-    pub(super) fn resident(&self, member: &Member) -> Result<Resident> {
-        Ok(Resident { member: member.identity(), ca: self.directory.read(CA_CERT)? })
+    pub(super) fn target_member(&self, member: &Member) -> Result<TargetMember> {
+        Ok(TargetMember { member: member.identity(), ca: self.directory.read(CA_CERT)? })
     }
 
     /// Returns the password in `file` or, if `is_former` is set, the one from before a pending rotation.
     pub(super) fn password(&self, file: &str, is_former: bool) -> Result<String> {
-        let name = if is_former { format!("{file}{FORMER}") } else { file.to_owned() };
+        let name = if is_former { format!("{file}{FORMER_SUFFIX}") } else { file.to_owned() };
         Ok(self.directory.read(&name)?.trim_start_matches('\u{feff}').trim_matches(['\r', '\n']).to_owned())
     }
 
@@ -131,7 +131,7 @@ impl Description {
     }
 
     /// Whether the description's custom settings for this `file` of `member` contain `key`.
-    pub(super) fn sets(&self, member: &Member, file: &str, key: &str) -> bool {
+    pub(super) fn has_custom_setting(&self, member: &Member, file: &str, key: &str) -> bool {
         let layers = [Layer::All, Layer::Member].map(|layer| self.bundle(member).files.get(&layer.of(file)));
         let mut settings = layers.into_iter().flatten().filter_map(|text| Syntax::of(file)?.parse(text, file).ok());
         settings.any(|layer| changed_keys(&json!({}), &layer).iter().any(|known| known == key))

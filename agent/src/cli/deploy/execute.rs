@@ -21,7 +21,7 @@ use crate::control::{Finding, Severity};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a state change that needs no lengthy work.
-pub(super) const SETTLE: Duration = Duration::from_secs(60);
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a joining member may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often an unchanged reason for waiting is printed again.
@@ -69,8 +69,8 @@ impl Executor<'_> {
         let (member, request) = match step {
             Step::PrepareRepository(member) => (member, Request::PrepareRepository(bundle(member))),
             Step::Apply(member) | Step::Install(member) => (member, Request::Apply(bundle(member))),
-            Step::Restart(member) => (member, Request::Restart(description.resident(member)?)),
-            Step::Stop(member) => (member, Request::Retire(description.resident(member)?)),
+            Step::Restart(member) => (member, Request::Restart(description.target_member(member)?)),
+            Step::Stop(member) => (member, Request::Retire(description.target_member(member)?)),
             Step::SetPasswords => {
                 sql::set_passwords(description).await?;
                 self.access = Access::new(description, self.registry, false)?;
@@ -81,14 +81,14 @@ impl Executor<'_> {
                 return remark.map_or(Ok(()), |remark| Ok(self.console.line(remark)?));
             }
             Step::Configure(..) | Step::RemoveVoter(_) | Step::Backup => {
-                return self.access.run(&step.control_line(&description.cluster).unwrap_or_default()).await;
+                return self.access.run(&step.ctl_arguments(&description.cluster).unwrap_or_default()).await;
             }
             Step::Admit(network) => return self.admit(network).await,
             Step::Reload => return self.reload().await,
             Step::RestartServers => return self.restart_servers().await,
             Step::Await(member) => return self.await_member(member).await,
             Step::Release(member, purpose) => return self.release(member, *purpose).await,
-            Step::PlanAgain => return self.look().await.map(drop),
+            Step::PlanAgain => return self.read_cluster().await.map(drop),
             Step::Finish => return self.description.finish(),
             Step::Check => return self.check().await,
         };
@@ -96,8 +96,8 @@ impl Executor<'_> {
     }
 
     /// Reads the state of the cluster, and retries until that succeeds or times out.
-    pub(super) async fn look(&mut self) -> Result<Live> {
-        let mut wait = ReportedWait::new(SETTLE);
+    pub(super) async fn read_cluster(&mut self) -> Result<Live> {
+        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
         loop {
             match self.access.observe().await {
                 Ok(live) => return Ok(live),
@@ -109,8 +109,8 @@ impl Executor<'_> {
     /// Reloads each node through the REST API, which unlike a signal returns a result. Success also proves that the node has the
     /// description's password.
     async fn reload(&mut self) -> Result<()> {
-        let mut wait = ReportedWait::new(SETTLE);
-        let (live, cluster) = (self.look().await?, &self.description.cluster);
+        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
+        let (live, cluster) = (self.read_cluster().await?, &self.description.cluster);
         for member in cluster.of_kind(Kind::Node).filter(|node| cluster.predecessor_of(node).is_none()) {
             let node = &member.name;
             if live.node(cluster, member).is_none() {
@@ -131,14 +131,14 @@ impl Executor<'_> {
         let is_described = self.description.cluster.client_networks.iter().any(|described| described == network);
         ensure!(is_described, "the description has no client network `{network}`\n\nhint: add it with `quorate init --client-network`");
         let range = network.parse().with_context(|| format!("the client network {network:?} is invalid"))?;
-        let live = self.look().await?;
+        let live = self.read_cluster().await?;
         if let Some(rules) = networks::with_rule_for(range, &live.config) {
             let setting = format!("postgresql.pg_hba={}", serde_json::Value::from(rules));
             self.access
                 .run(&["edit-config", &self.description.cluster.name, "--force", "--quiet", "-s", &setting].map(String::from))
                 .await?;
         }
-        let mut wait = ReportedWait::new(SETTLE);
+        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
         let hint = format!(
             "hint: put `{}` before any rule that refuses those clients, in the nodes' own files if they set `pg_hba`",
             client_rule(network)
@@ -156,7 +156,7 @@ impl Executor<'_> {
 
     async fn restart_servers(&mut self) -> Result<()> {
         let parameters = self.description.parameters();
-        if self.look().await?.nodes.values().all(|node| node.pending.is_disjoint(&parameters)) {
+        if self.read_cluster().await?.nodes.values().all(|node| node.pending.is_disjoint(&parameters)) {
             return Ok(());
         }
         self.access.run(&["restart", &self.description.cluster.name, "--rolling", "--pending", "--force"].map(String::from)).await
@@ -170,7 +170,7 @@ impl Executor<'_> {
             let mut reason = match self.access.observe().await {
                 Err(reason) => reason,
                 Ok(live) => {
-                    let Some(reason) = live.missing_to_join(&self.description.cluster, member) else { return Ok(()) };
+                    let Some(reason) = live.reason_not_joined(&self.description.cluster, member) else { return Ok(()) };
                     if progress.observe(&live, &member.name) {
                         wait.since = Instant::now();
                     }
@@ -195,10 +195,10 @@ impl Executor<'_> {
     }
 
     async fn release(&mut self, member: &Member, purpose: Purpose) -> Result<()> {
-        let mut wait = ReportedWait::new(SETTLE);
+        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
         let mut switchovers = 0;
         loop {
-            let (live, cluster) = (self.look().await?, &self.description.cluster);
+            let (live, cluster) = (self.read_cluster().await?, &self.description.cluster);
             if let Some(obstacle) = live.obstacle(cluster, member, purpose) {
                 wait.again(&obstacle, &mut self.console).await?;
                 continue;
@@ -212,7 +212,7 @@ impl Executor<'_> {
             let arguments = ["switchover", &cluster.name, "--leader", &member.name, "--candidate", candidate, "--force"];
             let outcome = self.access.run(&arguments.map(String::from)).await;
             switchovers += 1;
-            wait = ReportedWait::new(SETTLE);
+            wait = ReportedWait::new(SETTLE_TIMEOUT);
             // An agent of an earlier version accepts only its synchronous standby, so every standby is tried.
             let limit = MAX_SWITCHOVERS.max(successors.len());
             match outcome {
@@ -224,13 +224,13 @@ impl Executor<'_> {
     }
 
     /// Records the findings from before the change.
-    pub(super) async fn note_findings(&mut self) {
+    pub(super) async fn record_findings(&mut self) {
         self.earlier_findings = self.access.check().await.map(|report| report.findings).unwrap_or_default();
     }
 
     /// Checks the cluster. Fails on a new critical finding, unless it clears shortly after the change.
     async fn check(&mut self) -> Result<()> {
-        let mut wait = ReportedWait::new(SETTLE);
+        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
         let outcome = loop {
             let findings = self.access.check().await?.findings;
             let lists_removed_node = findings.iter().any(|finding| is_about_removed_node(finding, &self.description.cluster));

@@ -8,7 +8,7 @@ use super::description::Description;
 use super::live::Live;
 use super::loopback;
 use super::plan::{Presence, Retentions};
-use super::ssh::{Password, Refusal, Session};
+use super::ssh::{ConnectError, Password, Session};
 use crate::cli::apply::Report;
 use crate::cli::apply::session::{Request, Response};
 use crate::cli::cluster::{Cluster, Kind, Member};
@@ -39,14 +39,16 @@ impl Hosts {
             console.progress(&format!("Connecting to {host}"));
             let session = match Session::open(host, *kind, &mut password, console).await {
                 Ok(session) => Ok(session),
-                Err(refusal @ Refusal::Unreachable(_)) if cluster.members.contains(member) => bail!(
+                Err(refusal @ ConnectError::Unreachable(_)) if cluster.members.contains(member) => bail!(
                     "cannot reach {name} on {host}: {refusal}\n\n\
                      hint: `ssh {host}` must work; set the user, key or port in ~/.ssh/config. If that host is gone, first run \
                      `quorate init {} --remove {name}`. If the change cannot wait for it, use --print",
                     cluster.name
                 ),
-                Err(Refusal::Unsupported(problem)) if cluster.members.contains(member) => bail!("{}: {problem}", member_and_host(member)),
-                Err(Refusal::Other(error)) => return Err(error).with_context(|| member_and_host(member)),
+                Err(ConnectError::Unsupported(problem)) if cluster.members.contains(member) => {
+                    bail!("{}: {problem}", member_and_host(member))
+                }
+                Err(ConnectError::Other(error)) => return Err(error).with_context(|| member_and_host(member)),
                 // A reinstalled host may not have Quorate. The planner refuses the change if the leaving member still runs.
                 Err(refusal) => Err(refusal.to_string().lines().next().unwrap_or_default().to_owned()),
             };
@@ -72,7 +74,7 @@ impl Hosts {
         for member in &description.cluster.pending.leaving {
             let presence = match self.sessions.get(&(member.host.clone(), member.kind)) {
                 Some(Err(reason)) => Presence::Unknown(reason.clone()),
-                _ => match self.request(description, member, Request::Find(description.resident(member)?)).await? {
+                _ => match self.request(description, member, Request::Find(description.target_member(member)?)).await? {
                     Response::Found(false) => Presence::Absent,
                     _ => Presence::Active,
                 },
@@ -113,7 +115,7 @@ pub(super) fn assume(cluster: &Cluster, live: Option<&Live>) -> Inspection {
     let pending = &cluster.pending;
     let responds = |member: &Member| live.is_some_and(|live| live.responds(cluster, member));
     let report = |member: &Member| {
-        let is_predecessor_there = pending.leaving.iter().any(|old| old.has_ports_of(member));
+        let is_predecessor_there = pending.leaving.iter().any(|old| old.shares_ports_with(member));
         let is_expected = pending.is_creation || pending.joining.contains(&member.name);
         let is_new = is_expected && (is_predecessor_there || !responds(member));
         Report {

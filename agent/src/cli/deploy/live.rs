@@ -86,7 +86,7 @@ impl Live {
     }
 
     /// Returns the reason why `member` has not fully joined yet, or `None` if it has.
-    pub(super) fn missing_to_join(&self, cluster: &Cluster, member: &Member) -> Option<String> {
+    pub(super) fn reason_not_joined(&self, cluster: &Cluster, member: &Member) -> Option<String> {
         let name = &member.name;
         if cluster.is_voter(member) && !self.peer(cluster, member).is_some_and(|peer| peer.is_voter && peer.responds) {
             return Some(format!("{name} does not vote in Raft yet"));

@@ -77,7 +77,7 @@ impl LocalMember<'_> {
 
     /// Returns the backup retention configured for the member, if it still has the backup scripts of an earlier version.
     fn retention(&self) -> Option<Retention> {
-        let text = fs::read_to_string(self.path.join(CONFIGURATION)).ok().filter(|text| pgbackrest::is_installed_copy(text))?;
+        let text = fs::read_to_string(self.path.join(CONFIGURATION)).ok().filter(|text| pgbackrest::is_legacy_configuration(text))?;
         Some(pgbackrest::retention_in(&text, CONFIGURATION).unwrap_or(Retention::Forever))
     }
 
@@ -107,7 +107,7 @@ impl LocalMember<'_> {
         // No timeout, because the duration of the shutdown checkpoint depends on the data.
         let wait = Wait::new(Duration::MAX);
         while !self.processes().is_empty() {
-            wait.again("it has not stopped").await?;
+            wait.sleep_or_fail("it has not stopped").await?;
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl LocalMember<'_> {
                 fs::write(start_conf, "manual\n")?;
             }
             let pg_ctl = Command::as_user(&user, &format!("{}/pg_ctl", server.bin_dir));
-            pg_ctl.args(["stop", "--timeout=86400", "-D", &server.data_dir]).without_limit().run().await?;
+            pg_ctl.args(["stop", "--timeout=86400", "-D", &server.data_dir]).without_timeout().run().await?;
         }
         self.start().await
     }
@@ -165,7 +165,7 @@ impl LocalMember<'_> {
         }
         let wait = Wait::new(ROUTER_START_TIMEOUT);
         while !self.path.join("databases.ini").exists() {
-            wait.again(format!("the router has not started; see {}", self.path.join("log").display())).await?;
+            wait.sleep_or_fail(format!("the router has not started; see {}", self.path.join("log").display())).await?;
         }
         let mut pooler = std::process::Command::new("pgbouncer");
         pooler.arg(self.path.join("pgbouncer.ini")).env("PATH", search_path());

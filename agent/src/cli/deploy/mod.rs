@@ -28,7 +28,7 @@ use dcs_core::registry::Registry;
 
 use self::access::Access;
 use self::description::Description;
-use self::execute::{Executor, ReportedWait, SETTLE};
+use self::execute::{Executor, ReportedWait, SETTLE_TIMEOUT};
 use self::hosts::Hosts;
 use self::live::Live;
 use self::plan::{Observed, Plan, Retentions};
@@ -119,7 +119,7 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
         // The members still have the former passwords until `SetPasswords` has run.
         executor.access = Access::new(&executor.description, executor.registry, plan.steps.contains(&Step::SetPasswords))?;
         if observed.live.is_ok() && !executor.description.cluster.pending.is_creation {
-            executor.note_findings().await;
+            executor.record_findings().await;
         }
         execute_all(executor, &plan).await?;
         if executor.description.cluster.pending.is_empty() && plan.steps.last() != Some(&Step::PlanAgain) {
@@ -175,7 +175,7 @@ async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<L
     }
     let has_new_access = pending.renewal.is_some() || pending.has_new_passwords || !pending.moved.is_empty();
     let may_wait = may_wait && !has_new_access && (pending.is_creation || pending.changes_members() || pending.has_new_repository);
-    let mut wait = ReportedWait::new(SETTLE);
+    let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
     loop {
         let live = executor.access.observe().await;
         let reason = match &live {
@@ -266,13 +266,13 @@ async fn execute_one(executor: &mut Executor<'_>, text: &str) -> Result<()> {
 
 /// Fails unless the pending change is in effect. `Finish` requires this, because it discards the leaving members and former passwords.
 async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
-    let live = executor.look().await?;
+    let live = executor.read_cluster().await?;
     let cluster = &executor.description.cluster;
     let pending = &cluster.pending;
     for member in cluster.members.iter().filter(|member| pending.joining.contains(&member.name)) {
-        live.missing_to_join(cluster, member).map_or(Ok(()), |reason| Err(anyhow!(reason)))?;
+        live.reason_not_joined(cluster, member).map_or(Ok(()), |reason| Err(anyhow!(reason)))?;
     }
-    for old in pending.leaving.iter().filter(|old| cluster.members.iter().all(|new| !new.has_ports_of(old))) {
+    for old in pending.leaving.iter().filter(|old| cluster.members.iter().all(|new| !new.shares_ports_with(old))) {
         ensure!(!live.responds(cluster, old) && !live.must_leave_raft(cluster, old), "{} has not left", old.name);
     }
     ensure!(!pending.is_creation || live.primary().is_some(), "the cluster has no primary");

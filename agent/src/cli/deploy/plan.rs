@@ -118,7 +118,7 @@ impl<'a> Planner<'a> {
             for other in self.members(|host| !host.is_new).filter(|other| other.kind == new.kind) {
                 let is_missing = |setting: &&(String, String)| {
                     let is_retention = setting.1.contains("retention-full");
-                    !is_retention && !new_settings.contains(setting) && !self.description.sets(new, &setting.0, &setting.1)
+                    !is_retention && !new_settings.contains(setting) && !self.description.has_custom_setting(new, &setting.0, &setting.1)
                 };
                 let missing = Vec::from_iter(self.observed.hosts[&other.name].local_settings.iter().filter(is_missing));
                 if let Some((file, key)) = missing.iter().find(|(file, key)| file == CONFIGURATION && key.contains(".repo")) {

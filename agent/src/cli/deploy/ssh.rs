@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cli::apply::session::{HEARTBEAT, MARK, PROTOCOL, Request, Response};
+use crate::cli::apply::session::{HEARTBEAT_INTERVAL, PROTOCOL, RESPONSE_PREFIX, Request, Response};
 use crate::cli::cluster::Kind;
 use crate::console::prompt::Console;
 
@@ -32,7 +32,7 @@ const PROMPT: &str = "quorate-needs-a-password";
 
 /// The reason why a session could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum ConnectError {
     #[error("ssh failed: {0}")]
     Unreachable(String),
     /// Quorate is not installed on the host, or is too old.
@@ -74,7 +74,7 @@ fn remote_command(kind: Kind) -> String {
 }
 
 impl Session {
-    pub(super) async fn open(host: &str, kind: Kind, password: &mut Password, console: &mut Console) -> Result<Self, Refusal> {
+    pub(super) async fn open(host: &str, kind: Kind, password: &mut Password, console: &mut Console) -> Result<Self, ConnectError> {
         let mut command = Command::new("ssh");
         command.args(SSH_OPTIONS).args(["--", host, &remote_command(kind)]).kill_on_drop(true);
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -95,11 +95,11 @@ impl Session {
         Ok(session)
     }
 
-    async fn log_in(&mut self, host: &str, password: &mut Password, console: &mut Console) -> Result<(), Refusal> {
+    async fn log_in(&mut self, host: &str, password: &mut Password, console: &mut Console) -> Result<(), ConnectError> {
         let mut is_first_prompt = true;
         loop {
             let event =
-                timeout(LOGIN_TIMEOUT, self.next()).await.map_err(|_| Refusal::Unreachable("the login has not ended".to_owned()))?;
+                timeout(LOGIN_TIMEOUT, self.next()).await.map_err(|_| ConnectError::Unreachable("the login has not ended".to_owned()))?;
             match event? {
                 Event::Response(Response::Ready { protocol: PROTOCOL }) => return Ok(()),
                 Event::Response(Response::Failed(problem)) => return Err(anyhow!(problem).into()),
@@ -118,18 +118,20 @@ impl Session {
         }
     }
 
-    async fn diagnose_exit(&mut self) -> Refusal {
-        let status = timeout(HEARTBEAT, self.child.wait()).await.ok().and_then(|status| status.ok()?.code());
-        let ssh_errors = timeout(HEARTBEAT, self.errors.join_next()).await.ok().flatten().and_then(Result::ok).unwrap_or_default();
+    async fn diagnose_exit(&mut self) -> ConnectError {
+        let status = timeout(HEARTBEAT_INTERVAL, self.child.wait()).await.ok().and_then(|status| status.ok()?.code());
+        let ssh_errors = timeout(HEARTBEAT_INTERVAL, self.errors.join_next()).await.ok().flatten().and_then(Result::ok).unwrap_or_default();
         let messages = self.messages.trim();
         if status == Some(SSH_FAILED) {
-            return Refusal::Unreachable(ssh_errors.trim().lines().last().unwrap_or("the connection was lost").to_owned());
+            return ConnectError::Unreachable(ssh_errors.trim().lines().last().unwrap_or("the connection was lost").to_owned());
         }
         if messages.contains(NOT_INSTALLED) {
-            return Refusal::Unsupported("Quorate is not installed\n\nhint: install its package there");
+            return ConnectError::Unsupported("Quorate is not installed\n\nhint: install its package there");
         }
         if messages.contains("'--session'") {
-            return Refusal::Unsupported("it has an earlier version of Quorate\n\nhint: upgrade its package there; that restarts nothing");
+            return ConnectError::Unsupported(
+                "it has an earlier version of Quorate\n\nhint: upgrade its package there; that restarts nothing",
+            );
         }
         let hint = "hint: log in as root, or as a user with sudo";
         anyhow!("cannot run `quorate apply` through sudo: {messages}{}\n\n{hint}", ssh_errors.trim()).into()
@@ -149,7 +151,7 @@ impl Session {
                 continue;
             }
             let text = String::from_utf8_lossy(&line);
-            if let Some(response) = text.strip_prefix(MARK) {
+            if let Some(response) = text.strip_prefix(RESPONSE_PREFIX) {
                 return Ok(Event::Response(serde_json::from_str(response).context("it has another version of Quorate")?));
             }
             if self.messages.len() < MAX_MESSAGES {
@@ -188,7 +190,7 @@ async fn write_lines(mut stdin: ChildStdin, mut lines: mpsc::Receiver<Input>) {
         let line = match timeout(interval, lines.recv()).await {
             Ok(Some(Input::Line(line))) => line,
             Ok(Some(Input::BeginHeartbeat)) => {
-                interval = HEARTBEAT;
+                interval = HEARTBEAT_INTERVAL;
                 continue;
             }
             Ok(None) => return,

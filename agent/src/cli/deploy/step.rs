@@ -8,7 +8,7 @@ use dcs_core::host_port::Bracketed;
 use super::live::Purpose;
 use crate::cli::apply::units;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::init::CONTROL_TOOL;
+use crate::cli::init::CTL_CONFIG;
 use crate::config::quoted;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Step {
     }
 
     /// Returns the `quoratectl` arguments for a step that is a `quoratectl` command.
-    pub(super) fn control_line(&self, cluster: &Cluster) -> Option<Vec<String>> {
+    pub(super) fn ctl_arguments(&self, cluster: &Cluster) -> Option<Vec<String>> {
         let arguments = |arguments: &[&str]| Some(arguments.iter().map(|argument| (*argument).to_owned()).collect());
         match self {
             Self::Configure(key, value) => arguments(&["edit-config", &cluster.name, "--force", "-s", &format!("{key}={value}")]),
@@ -106,8 +106,8 @@ impl Step {
             Self::Check => step("check"),
             Self::PlanAgain => here(format!("quorate deploy {} --print", quoted(path))),
             Self::Configure(..) | Self::RemoveVoter(_) | Self::Backup => {
-                let arguments = Vec::from_iter(self.control_line(cluster).iter().flatten().map(|argument| quoted(argument)));
-                here(format!("quoratectl -c {} --strict {}", quoted(&format!("{path}/{CONTROL_TOOL}")), arguments.join(" ")))
+                let arguments = Vec::from_iter(self.ctl_arguments(cluster).iter().flatten().map(|argument| quoted(argument)));
+                here(format!("quoratectl -c {} --strict {}", quoted(&format!("{path}/{CTL_CONFIG}")), arguments.join(" ")))
             }
         }
     }

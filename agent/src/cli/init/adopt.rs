@@ -10,7 +10,7 @@ use postgres_protocol::password::scram_sha_256;
 use super::Files;
 use crate::cli::cluster::{Adopted, Roles};
 use crate::cli::directory;
-use crate::config::{Environment, OWN_PARAMETERS, RunningServer};
+use crate::config::{Environment, LOCAL_PARAMETERS, RunningServer};
 
 const MANUAL_ADOPTION_HINT: &str = "or adopt the server with `quorate --generate-config`";
 
@@ -72,7 +72,7 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
     parameters.retain(|name, value| {
         !REPLACED_PARAMETERS.iter().chain(&DROPPED_PARAMETERS).any(|it| it == name) && !prevents_replication.contains(&(name, value))
     });
-    (server.local, server.shared) = parameters.into_iter().partition(|(name, _)| OWN_PARAMETERS.contains(&name.as_str()));
+    (server.local, server.shared) = parameters.into_iter().partition(|(name, _)| LOCAL_PARAMETERS.contains(&name.as_str()));
     Ok(server)
 }
 

@@ -10,7 +10,7 @@ use crate::cli::cluster::{Cluster, Kind, Member, NamedHost};
 use crate::cli::directory::Directory;
 
 /// The suffix of the file that keeps the old password until its rotation is deployed.
-pub(in crate::cli) const FORMER: &str = ".former";
+pub(in crate::cli) const FORMER_SUFFIX: &str = ".former";
 
 /// Applies `options` to the description. Returns whether the certificates must be renewed.
 pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster, directory: &mut Directory) -> Result<bool> {
@@ -26,7 +26,7 @@ pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster
     database::add(cluster, &options.databases, directory)?;
     correct_origin(options, cluster, directory)?;
     set_repository(options, cluster, directory)?;
-    backup::encryption::settle(options, cluster, before.encrypts_backups(), directory)?;
+    backup::encryption::configure(options, cluster, before.encrypts_backups(), directory)?;
     if options.rotate_passwords && !cluster.pending.has_new_passwords {
         rotate_passwords(cluster, directory)?;
     }
@@ -107,7 +107,7 @@ fn cancel_removal(kind: Kind, NamedHost { name, host }: &NamedHost, cluster: &mu
         return;
     }
     let is_named = |member: &Member| (member.kind, &member.name, &member.host) == (kind, name, host);
-    let is_host_free = |old: &Member| cluster.members.iter().all(|member| !member.has_ports_of(old));
+    let is_host_free = |old: &Member| cluster.members.iter().all(|member| !member.shares_ports_with(old));
     let Some(position) = cluster.pending.leaving.iter().position(|old| is_named(old) && is_host_free(old)) else { return };
     let member = cluster.pending.leaving.remove(position);
     cluster.former_members.retain(|former| *former != member.identity());
@@ -152,7 +152,7 @@ fn correct_origin(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     let mut access = Files::new();
     // Pass `is_local` as false: the repository may have changed since the first run, and only the description matters here.
     let Some(origin) = backup::origin(options, cluster.origin.as_ref(), false, &mut access)? else { return Ok(()) };
-    let has_same_backups = |known: &Origin| known.cluster == origin.cluster && known.repository.may_be(&origin.repository);
+    let has_same_backups = |known: &Origin| known.cluster == origin.cluster && known.repository.may_be_same_as(&origin.repository);
     let is_correction = cluster.pending.is_creation && cluster.origin.as_ref().is_some_and(has_same_backups);
     ensure!(
         is_correction || cluster.origin.as_ref() == Some(&origin),
@@ -201,7 +201,7 @@ fn set_repository(options: &Options, cluster: &mut Cluster, directory: &mut Dire
 }
 
 /// Returns the files of the passwords that `quorate init` generated. The user manages the passwords of an external store.
-pub(in crate::cli) fn own_passwords(cluster: &Cluster) -> impl Iterator<Item = String> {
+pub(in crate::cli) fn generated_password_files(cluster: &Cluster) -> impl Iterator<Item = String> {
     cluster.secrets(Kind::Node).into_iter().map(|(_, file)| file).filter(|file| !file.starts_with("store."))
 }
 
@@ -212,9 +212,9 @@ fn rotate_passwords(cluster: &mut Cluster, directory: &mut Directory) -> Result<
         "a change of members is not deployed yet\n\nhint: run `quorate deploy` first, and rotate the passwords afterwards"
     );
     let mut passwords = Files::new();
-    for file in own_passwords(cluster) {
+    for file in generated_password_files(cluster) {
         let former = directory.read(&file).context("cannot rotate the passwords")?;
-        directory.write(&format!("{file}{FORMER}"), former);
+        directory.write(&format!("{file}{FORMER_SUFFIX}"), former);
         let password = credentials::password()?;
         directory.write(&file, password.clone());
         passwords.insert(file, password);

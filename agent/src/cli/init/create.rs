@@ -10,7 +10,7 @@ use crate::cli::cluster::pending::Pending;
 use crate::cli::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
 use crate::cli::directory::Directory;
 use crate::cli::programs::find_postgresql;
-use crate::config::USUAL_LOWEST_TTL;
+use crate::config::STANDARD_MIN_TTL;
 
 /// The default `ttl` with embedded Raft and etcd, in seconds.
 const FAST_TTL: u16 = 10;
@@ -20,7 +20,7 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     let mut cluster = describe(options, registry, &mut shared).await?;
     database::add(&mut cluster, &options.databases, directory)?;
     backup::encryption::store_origin_key(options, directory)?;
-    backup::encryption::settle(options, &mut cluster, false, directory)?;
+    backup::encryption::configure(options, &mut cluster, false, directory)?;
 
     let authority = Authority::create(&cluster.name)?;
     shared.insert(CA_CERT.to_owned(), authority.certificate.clone());
@@ -94,8 +94,8 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         cluster.ttl.get_or_insert(FAST_TTL);
     }
     ensure!(
-        cluster.has_fast_store() || cluster.ttl.is_none_or(|ttl| ttl >= USUAL_LOWEST_TTL),
-        "only embedded Raft and etcd support a --ttl below {USUAL_LOWEST_TTL}\n\nhint: raise --ttl, or omit it"
+        cluster.has_fast_store() || cluster.ttl.is_none_or(|ttl| ttl >= STANDARD_MIN_TTL),
+        "only embedded Raft and etcd support a --ttl below {STANDARD_MIN_TTL}\n\nhint: raise --ttl, or omit it"
     );
     cluster.add_cert_names(&options.cert_names)?;
     // With an adopted server or a recovery, no other node may bootstrap, because it would create an empty cluster.

@@ -37,7 +37,7 @@ use crate::cli::directory::Directory;
 use crate::config::quoted;
 
 pub(super) const RECORD: &str = "cluster.json";
-pub(super) const CONTROL_TOOL: &str = "quoratectl.yml";
+pub(super) const CTL_CONFIG: &str = "quoratectl.yml";
 const CA_KEY: &str = "ca.key";
 /// The file with the baselines of the directory's generated files.
 const GENERATED: &str = "generated.json";

@@ -4,7 +4,7 @@ use ha_engine::settings::values;
 use nix::unistd::Uid;
 
 use super::PROMETHEUS;
-use super::backup::Use;
+use super::backup::RepositoryUse;
 use super::backup::render::RETENTION_DAYS;
 use super::connection::Connection;
 use crate::cli::cluster::aws::TOKEN_OPTION;
@@ -41,7 +41,7 @@ fn describe_connection(connection: &Connection<'_>, directory: &Directory) -> St
 /// Returns the notes about the repository's S3 keys and encryption.
 pub(super) fn of_repository(cluster: &Cluster, directory: &Directory) -> Vec<String> {
     let is_s3 = cluster.backups.as_ref().is_some_and(|repository| repository.directory().is_none());
-    let keys = directory.read(Use::Backup.keys_file()).ok().filter(|_| is_s3);
+    let keys = directory.read(RepositoryUse::Backup.keys_file()).ok().filter(|_| is_s3);
     let mut notes = Vec::new();
     match keys {
         Some(keys) if keys.is_empty() => notes.push("No S3 keys were given, so the nodes use the instance role of their hosts.".to_owned()),
@@ -51,7 +51,7 @@ pub(super) fn of_repository(cluster: &Cluster, directory: &Directory) -> Vec<Str
         _ => {}
     }
     if cluster.encrypts_backups() {
-        let key = directory.path_of(Use::Backup.encryption_key());
+        let key = directory.path_of(RepositoryUse::Backup.encryption_key());
         notes.push(format!(
             "The backups are encrypted with the key in {key}. Keep a copy away from the hosts and the repository: a recovery needs it \
              as --from-key, and nothing can be restored without it."

@@ -3,10 +3,10 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::backup::{self, Use};
+use super::backup::{self, RepositoryUse};
 use super::credentials::{self, Authority};
-use super::{CA_KEY, CONTROL_TOOL, Files, GENERATED, PROMETHEUS, RECORD, adopt, connection, own_settings, released, render};
-use crate::cli::bundle::edits::{Own, Replacement, must_write};
+use super::{CA_KEY, CTL_CONFIG, Files, GENERATED, PROMETHEUS, RECORD, adopt, connection, own_settings, released, render};
+use crate::cli::bundle::edits::{CustomLayer, Replacement, must_write};
 use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, ENCRYPTION_KEY, SCRIPTS};
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{self, Baselines, Layer, MANIFEST, Manifest, RECOVERY, baseline, is_layer, to_json};
@@ -135,7 +135,7 @@ impl Publisher<'_> {
         let released = match earlier {
             Some(earlier) if !cluster.pending.is_empty() => earlier.released,
             Some(_) => Baselines::new(),
-            None if member.id.is_empty() => released::of_member(&self.former, member),
+            None if member.id.is_empty() => released::member_baselines(&self.former, member),
             None => Baselines::new(),
         };
         Manifest {
@@ -159,7 +159,7 @@ impl Publisher<'_> {
     fn remove_legacy_scripts(&mut self, node: &Member, settings: &Value) -> Result<()> {
         let node_file = |file: &str| format!("{}/{file}", node.name);
         let name = node_file(CONFIGURATION);
-        let installed = self.directory.read_if_present(&name)?.filter(|text| pgbackrest::is_installed_copy(text));
+        let installed = self.directory.read_if_present(&name)?.filter(|text| pgbackrest::is_legacy_configuration(text));
         if let Some((present, baselines)) = installed.as_ref().zip(self.former.get(&name)) {
             let layers = [format!("{SETTINGS}/{CONFIGURATION}"), format!("{SETTINGS}/{name}")];
             let edits = pgbackrest::edits_in(present, &self.directory.path_of(&name), baselines, &self.read_layers(&layers, false)?)?;
@@ -187,19 +187,19 @@ impl Publisher<'_> {
         let record = Cluster { revisions: Vec::new(), pending: Pending::default(), observed_ttl: None, ..cluster.clone() };
         let mut files = Files::from([(RECORD.to_owned(), to_json(&record)?)]);
         if let Some(repository) = &cluster.backups {
-            files.extend(backup::node_files(Use::Backup, repository, cluster.encrypts_backups(), self.directory)?);
-            self.write_layers(node, Use::Backup.configuration(), Syntax::Ini, layers)?;
+            files.extend(backup::node_files(RepositoryUse::Backup, repository, cluster.encrypts_backups(), self.directory)?);
+            self.write_layers(node, RepositoryUse::Backup.configuration(), Syntax::Ini, layers)?;
         }
         if let Some(key) = files.get(ENCRYPTION_KEY) {
             let name = format!("{}/{ENCRYPTION_KEY}", node.name);
-            pgbackrest::ensure_key_stays(&self.directory.path_of(&name), self.directory.read_if_present(&name)?.as_deref(), key)?;
+            pgbackrest::ensure_key_unchanged(&self.directory.path_of(&name), self.directory.read_if_present(&name)?.as_deref(), key)?;
         }
         if !node.is_founder || !cluster.pending.is_creation {
             return Ok(files);
         }
         if let Some(origin) = &cluster.origin {
-            files.extend(backup::node_files(Use::Recovery, &origin.repository, origin.is_encrypted, self.directory)?);
-            self.write_layers(node, Use::Recovery.configuration(), Syntax::Ini, layers)?;
+            files.extend(backup::node_files(RepositoryUse::Recovery, &origin.repository, origin.is_encrypted, self.directory)?);
+            self.write_layers(node, RepositoryUse::Recovery.configuration(), Syntax::Ini, layers)?;
             files.insert(RECOVERY.to_owned(), render::recovery(cluster, origin));
         }
         if cluster.adopted.is_some() {
@@ -231,9 +231,10 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    fn read_layers(&self, layers: &[String], may_conflict: bool) -> Result<Vec<Own>> {
-        let read_layer =
-            |layer: &String| Ok(Own { path: self.directory.path_of(layer), text: self.directory.read_if_present(layer)?, may_conflict });
+    fn read_layers(&self, layers: &[String], may_conflict: bool) -> Result<Vec<CustomLayer>> {
+        let read_layer = |layer: &String| {
+            Ok(CustomLayer { path: self.directory.path_of(layer), text: self.directory.read_if_present(layer)?, may_conflict })
+        };
         layers.iter().map(read_layer).collect()
     }
 
@@ -253,7 +254,7 @@ impl Publisher<'_> {
             baselines: self.former.get(name).map_or(&[], Vec::as_slice),
             present: present.as_deref(),
             generated,
-            own: &self.read_layers(layers, may_conflict)?,
+            layers: &self.read_layers(layers, may_conflict)?,
             known_partners: &self.cluster.all_partners(),
         };
         let replaced = replacement.decide()?;
@@ -295,8 +296,8 @@ impl Publisher<'_> {
 
     fn write_admin_files(&mut self) -> Result<()> {
         self.write_certificate(None)?;
-        let layers = [Layer::Local.of(CONTROL_TOOL)];
-        self.replace(CONTROL_TOOL, Syntax::Yaml, &render::control_tool(self.cluster), &layers, false)?;
+        let layers = [Layer::Local.of(CTL_CONFIG)];
+        self.replace(CTL_CONFIG, Syntax::Yaml, &render::ctl_config(self.cluster), &layers, false)?;
         let job = render::prometheus(self.cluster);
         if self.write_opaque(PROMETHEUS, &job).is_err() {
             self.baselines.insert(PROMETHEUS.to_owned(), vec![baseline(PROMETHEUS, &job)]);

@@ -4,11 +4,11 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::backup::Use;
+use super::backup::RepositoryUse;
 use super::credentials::Authority;
 use super::{CA_KEY, PGPASS, RECORD, render};
 use crate::cli::bundle::is_layer;
-use crate::cli::bundle::pgbackrest::ensure_key_stays;
+use crate::cli::bundle::pgbackrest::ensure_key_unchanged;
 use crate::cli::bundle::state::State;
 use crate::cli::cluster::{CA_CERT, Cluster, Kind, Member, SETTINGS};
 use crate::cli::directory::Directory;
@@ -65,19 +65,19 @@ pub(super) fn make(directory: &mut Directory) -> Result<Cluster> {
 }
 
 fn restore_shared_files(cluster: &Cluster, node: &Member, directory: &mut Directory) -> Result<()> {
-    let ca_file = cluster.backups.iter().filter(|repository| repository.has_own_ca()).map(|_| Use::Backup.ca_file().to_owned());
-    let key = cluster.encrypts_backups().then(|| Use::Backup.encryption_key().to_owned());
+    let ca_file = cluster.backups.iter().filter(|repository| repository.has_own_ca()).map(|_| RepositoryUse::Backup.ca_file().to_owned());
+    let key = cluster.encrypts_backups().then(|| RepositoryUse::Backup.encryption_key().to_owned());
     if let Some(name) = &key {
         let node_key = directory.read(&format!("{}/{name}", node.name))?;
-        ensure_key_stays(&directory.path_of(name), directory.read_if_present(name)?.as_deref(), &node_key)?;
+        ensure_key_unchanged(&directory.path_of(name), directory.read_if_present(name)?.as_deref(), &node_key)?;
     }
     for name in cluster.shared_files(Kind::Node).into_iter().chain(ca_file).chain(key) {
         directory.write(&name, directory.read(&format!("{}/{name}", node.name))?);
     }
     if cluster.backups.as_ref().is_some_and(|repository| repository.directory().is_none()) {
-        let configuration = directory.read(&format!("{}/{}", node.name, Use::Backup.keys_on_node()))?;
+        let configuration = directory.read(&format!("{}/{}", node.name, RepositoryUse::Backup.keys_on_node()))?;
         let is_key = |line: &&str| line.starts_with("repo1-s3-");
-        directory.write(Use::Backup.keys_file(), configuration.lines().filter(is_key).map(|line| format!("{line}\n")).collect());
+        directory.write(RepositoryUse::Backup.keys_file(), configuration.lines().filter(is_key).map(|line| format!("{line}\n")).collect());
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 use anyhow::Result;
 use serde_json::Value;
 
-use super::backup::{self, Use};
-use super::{CONTROL_TOOL, Files, GENERATED, PROMETHEUS, render};
+use super::backup::{self, RepositoryUse};
+use super::{CTL_CONFIG, Files, GENERATED, PROMETHEUS, render};
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Baselines, baseline, to_json};
 use crate::cli::cluster::{Cluster, FORMAT, Kind, Member};
@@ -38,7 +38,7 @@ pub(super) fn migrate(cluster: &mut Cluster, directory: &mut Directory) -> Resul
             baselines.insert(format!("{}/{file}", member.name), versions(&file, &content)?);
         }
     }
-    baselines.insert(CONTROL_TOOL.to_owned(), versions(CONTROL_TOOL, &render::control_tool(cluster))?);
+    baselines.insert(CTL_CONFIG.to_owned(), versions(CTL_CONFIG, &render::ctl_config(cluster))?);
     baselines.insert(PROMETHEUS.to_owned(), versions(PROMETHEUS, &render::prometheus(cluster))?);
     directory.write(GENERATED, to_json(&baselines)?);
     cluster.format = FORMAT;
@@ -47,7 +47,7 @@ pub(super) fn migrate(cluster: &mut Cluster, directory: &mut Directory) -> Resul
 }
 
 /// Returns the part of the directory's `baselines` that belongs to `member`.
-pub(super) fn of_member(baselines: &Baselines, member: &Member) -> Baselines {
+pub(super) fn member_baselines(baselines: &Baselines, member: &Member) -> Baselines {
     let prefix = format!("{}/", member.name);
     baselines.iter().filter_map(|(name, versions)| Some((name.strip_prefix(&prefix)?.to_owned(), versions.clone()))).collect()
 }
@@ -67,7 +67,7 @@ fn files_of(member: &Member, settings: &Value, cluster: &Cluster, directory: &Di
         backup::released::use_scripts(&mut released, cluster, repository);
         files.insert(configuration, Syntax::Yaml.write(&released));
 
-        let usage = Use::Backup;
+        let usage = RepositoryUse::Backup;
         let keys = if repository.directory().is_some() { String::new() } else { directory.read(usage.keys_file())? };
         let data_dir = render::data_dir_in(settings, cluster, member, &directory.path_of(&member.name));
         files.insert(usage.configuration().to_owned(), backup::released::configuration(cluster, repository, member, &data_dir, &keys));

@@ -7,14 +7,14 @@ use dcs_core::host_port::Bracketed;
 use serde_json::{Value, json};
 
 use super::backup::render::{RETENTION_DAYS, SCHEDULE};
-use super::{CONTROL_TOOL, Files, backup, database};
+use super::{CTL_CONFIG, Files, backup, database};
 use crate::cli::bundle::{Layer, RECOVERY};
 use crate::cli::cluster::repository::Origin;
 use crate::cli::cluster::{ADMIN, Adopted, CA_CERT, Cluster, DEFAULT_TTL, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
-use crate::config::{USUAL_LOWEST_TTL, yaml};
+use crate::config::{STANDARD_MIN_TTL, yaml};
 
 /// The directory from which the systemd units read their files.
-pub(in crate::cli) const INSTALLED: &str = "/etc/quorate";
+pub(in crate::cli) const INSTALL_DIR: &str = "/etc/quorate";
 
 /// The parameters that limit the number of nodes, and their default.
 pub(in crate::cli) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
@@ -65,15 +65,15 @@ pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
 /// Returns the data directory in the `settings` of a node, whose directory is written to `path`.
 pub(super) fn data_dir_in(settings: &Value, cluster: &Cluster, node: &Member, path: &str) -> String {
     let Some(configured) = settings["postgresql"]["data_dir"].as_str() else { return cluster.data_dir_of(node, path) };
-    Path::new(if cluster.is_local { path } else { INSTALLED }).join(configured).to_string_lossy().into_owned()
+    Path::new(if cluster.is_local { path } else { INSTALL_DIR }).join(configured).to_string_lossy().into_owned()
 }
 
 /// Renders the administrator's `quoratectl.yml`, with the settings that the cluster's format version has.
-pub(super) fn control_tool(cluster: &Cluster) -> String {
+pub(super) fn ctl_config(cluster: &Cluster) -> String {
     let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));
     let mut logins = client(ADMIN);
     let mut secrets = cluster.secrets(Kind::Router);
-    let mut settings = format!("  include: [{}]  # your own settings\n", Layer::Local.of(CONTROL_TOOL));
+    let mut settings = format!("  include: [{}]  # your own settings\n", Layer::Local.of(CTL_CONFIG));
     if cluster.is_strict {
         settings += "  strict: true  # a refused request exits with 1\n";
     }
@@ -316,7 +316,7 @@ fn replication(cluster: &Cluster) -> Vec<String> {
 }
 
 fn quorate_dynamic_settings(cluster: &Cluster) -> Vec<String> {
-    let low_ttl = cluster.ttl.filter(|ttl| *ttl < USUAL_LOWEST_TTL).map(|_| "low_ttl: true".to_owned());
+    let low_ttl = cluster.ttl.filter(|ttl| *ttl < STANDARD_MIN_TTL).map(|_| "low_ttl: true".to_owned());
     let schedule = cluster.backups.as_ref().map(|_| format!("backup_schedule: '{SCHEDULE}', backup_retention_days: {RETENTION_DAYS}"));
     let settings = Vec::from_iter(low_ttl.into_iter().chain([format!("restart_timeout: {DEFAULT_START_TIMEOUT}")]).chain(schedule));
     vec![format!("quorate: {{{}}}", settings.join(", "))]
@@ -325,7 +325,7 @@ fn quorate_dynamic_settings(cluster: &Cluster) -> Vec<String> {
 /// Renders the `watchdog` section for a short `ttl`. With the default margin of 5 s, the watchdog would reset the machine during a
 /// store outage that the cluster otherwise tolerates.
 fn watchdog(cluster: &Cluster) -> Option<String> {
-    let is_short = cluster.ttl.is_some_and(|ttl| ttl < USUAL_LOWEST_TTL);
+    let is_short = cluster.ttl.is_some_and(|ttl| ttl < STANDARD_MIN_TTL);
     is_short.then(|| "watchdog:  # used only if the agent may write to /dev/watchdog\n  safety_margin: 2\n".to_owned())
 }
 
@@ -459,7 +459,7 @@ fn quorate_with(settings: &str, secrets: &[(String, String)]) -> String {
 
 /// Renders the `quorate.router` section and PgBouncer's files, in which paths must be absolute.
 fn router(cluster: &Cluster, member: &Member, path: &str) -> (String, Files) {
-    let (etc, sockets) = if cluster.is_local { (path, path) } else { (INSTALLED, "/run/postgresql") };
+    let (etc, sockets) = if cluster.is_local { (path, path) } else { (INSTALL_DIR, "/run/postgresql") };
     let include = format!("{}/databases.ini", cluster.home_of(member).as_deref().unwrap_or(path));
     let (host, port) = (client_host(cluster, member), member.port(PGBOUNCER_PORT));
     let console = text(&format!("host={} port={port}", conninfo_value(sockets)));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::{beside, error, path_in};
+use super::{error, path_in, resolve_relative_to};
 use crate::config::error::KeyError;
 use crate::config::tree::{Mapping, Place, Source};
 
@@ -79,7 +79,7 @@ fn add_included(tree: &mut Mapping, repository: &str) -> Result<(), KeyError> {
     let invalid = || error(&key, &entry, "it is not a list of file names", "write it as in `[pgbackrest.local.conf]`");
     let names = entry.node.to_value();
     for name in names.as_array().ok_or_else(invalid)? {
-        let file = beside(&entry.place, path_in(&key, name).ok_or_else(invalid)?);
+        let file = resolve_relative_to(&entry.place, path_in(&key, name).ok_or_else(invalid)?);
         if file.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             continue;
         }

@@ -16,7 +16,7 @@ use super::tree::{Content, Node, Place, Source};
 use super::{cluster_wide, source, yaml};
 
 /// Marks a value that the operator must fill in.
-const FILL_IN: &str = "#FIXME";
+const PLACEHOLDER: &str = "#FIXME";
 const BEFORE_BOOTSTRAP: [&str; 14] = [
     "scope",
     "namespace",
@@ -64,29 +64,29 @@ pub(super) fn this_host() -> (Option<Host>, Option<String>) {
 /// # Errors
 ///
 /// `PATRONI_CONFIGURATION` is not a YAML mapping, or the variables cannot be loaded.
-pub(super) fn laid_over(environment: &Environment) -> Result<Environment, ConfigError> {
+pub(super) fn with_effective_overrides(environment: &Environment) -> Result<Environment, ConfigError> {
     Ok(environment.with_tree(source::load(None, environment)?.tree))
 }
 
 /// Returns the base of every generated configuration, with the environment's overrides applied.
 fn template(host: Option<&Host>, environment: &Environment) -> Value {
-    let (name, address) = host.map_or((FILL_IN, FILL_IN), |host| (&host.name, &host.address));
+    let (name, address) = host.map_or((PLACEHOLDER, PLACEHOLDER), |host| (&host.name, &host.address));
     let (rest, server) = (format!("{address}:8008"), format!("{address}:5432"));
     let template = json!({
-        "scope": FILL_IN,
+        "scope": PLACEHOLDER,
         "name": name,
         "restapi": {"connect_address": rest, "listen": rest},
         "log": {
             "type": "plain", "level": "INFO", "traceback_level": "ERROR", "format": super::DEFAULT_FORMAT, "max_queue_size": 1000,
         },
         "postgresql": {
-            "data_dir": FILL_IN,
+            "data_dir": PLACEHOLDER,
             "connect_address": server,
             "listen": server,
             "bin_dir": "",
             "authentication": {
-                "superuser": {"username": "postgres", "password": FILL_IN},
-                "replication": {"username": "replicator", "password": FILL_IN},
+                "superuser": {"username": "postgres", "password": PLACEHOLDER},
+                "replication": {"username": "replicator", "password": PLACEHOLDER},
             },
         },
         "tags": {
@@ -122,7 +122,7 @@ fn default_parameters() -> Map<String, Value> {
 }
 
 /// Renders `config` without a final newline. `postgresql` goes into `bootstrap.dcs`.
-fn written(config: &Value, postgresql: &Value) -> String {
+fn render(config: &Value, postgresql: &Value) -> String {
     let mut text = String::new();
     let section = |text: &mut String, name: &str| {
         if let Some(value) = config.get(name) {

@@ -10,7 +10,7 @@ use ha_engine::postgres::survey::{self, Survey};
 use ha_engine::settings::values;
 use serde_json::{Map, Value, json};
 
-use super::{FILL_IN, Host, default_parameters, template, written};
+use super::{Host, PLACEHOLDER, default_parameters, render, template};
 use crate::config::env::Environment;
 
 /// Timeout for all queries to the server.
@@ -37,7 +37,7 @@ const SERVER_KEYWORDS: [(&str, &str); 3] = [("host", "PGHOST"), ("port", "PGPORT
 const DSN_DEFAULTS: [(&str, &str); 4] =
     [("sslmode", "prefer"), ("gssencmode", "prefer"), ("channel_binding", "prefer"), ("sslnegotiation", "postgres")];
 /// Parameters that stay in the local file: file locations, and commands, which editors of the dynamic configuration must not control.
-pub(crate) const OWN_PARAMETERS: [&str; 9] = [
+pub(crate) const LOCAL_PARAMETERS: [&str; 9] = [
     "archive_command",
     "restore_command",
     "archive_cleanup_command",
@@ -170,7 +170,7 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
     for (name, value) in parameters {
         match name.as_str() {
             "data_directory" | "cluster_name" | "listen_addresses" | "port" => {}
-            name if OWN_PARAMETERS.contains(&name) => drop(local.insert(name.to_owned(), value.as_str().into())),
+            name if LOCAL_PARAMETERS.contains(&name) => drop(local.insert(name.to_owned(), value.as_str().into())),
             name => drop(shared.insert(name.to_owned(), value.as_str().into())),
         }
     }
@@ -199,7 +199,7 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
         .filter(|(keyword, ..)| survey::is_known_to(keyword, server.survey.version))
         .filter_map(|(keyword, key, _)| Some(((*key).to_owned(), server.connection.get(*keyword)?.as_str().into())))
         .collect();
-    postgresql["authentication"] = json!({"superuser": superuser, "replication": {"username": FILL_IN, "password": FILL_IN}});
+    postgresql["authentication"] = json!({"superuser": superuser, "replication": {"username": PLACEHOLDER, "password": PLACEHOLDER}});
     postgresql["parameters"] = local.into();
     if let Some(lines) = &server.pg_hba {
         postgresql["pg_hba"] = json!(lines);
@@ -209,7 +209,7 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
             postgresql[key] = json!(lines);
         }
     }
-    written(&config, &json!({"parameters": shared, "use_slots": true}))
+    render(&config, &json!({"parameters": shared, "use_slots": true}))
 }
 
 #[cfg(test)]

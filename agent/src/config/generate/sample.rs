@@ -5,7 +5,7 @@ use std::path::Path;
 use ha_engine::settings::values;
 use serde_json::{Value, json};
 
-use super::{FILL_IN, Host, default_parameters, template, written};
+use super::{Host, PLACEHOLDER, default_parameters, render, template};
 use crate::config::env::Environment;
 use crate::config::validate;
 
@@ -35,9 +35,9 @@ pub(in crate::config) fn sample(host: Option<&Host>, major: u32, environment: &E
         *rewind = json!({"username": "rewind_user"});
     }
     if rewind.get("password").is_none() {
-        rewind["password"] = FILL_IN.into();
+        rewind["password"] = PLACEHOLDER.into();
     }
-    written(&config, &dynamic(major))
+    render(&config, &dynamic(major))
 }
 
 /// Returns the `postgresql` section of the new cluster's dynamic configuration.
@@ -55,7 +55,7 @@ fn dynamic(major: u32) -> Value {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::laid_over;
+    use super::super::with_effective_overrides;
     use super::*;
     use crate::config::tree::Source;
     use crate::config::yaml;
@@ -94,7 +94,7 @@ mod tests {
     fn configuration_variable_replaces_individual_variables() {
         let generate = |configuration: &str| {
             let environment = Environment::read([("PATRONI_NAME", "single"), ("PATRONI_CONFIGURATION", configuration)]);
-            laid_over(&environment).map(|environment| read(&sample(Some(&host()), 15, &environment)))
+            with_effective_overrides(&environment).map(|environment| read(&sample(Some(&host()), 15, &environment)))
         };
         let config = generate("{scope: x, postgresql: {bin_dir: /bin}}").expect("valid YAML");
         assert_eq!((&config["scope"], &config["name"]), (&json!("x"), &json!("node1")));

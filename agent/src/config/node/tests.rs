@@ -59,7 +59,7 @@ fn build_all_views(local: &LocalConfig, dynamic: &Map<String, Value>) {
         assert!(!settings.scope.is_empty());
     }
     let _ = super::check_watchdog(local);
-    let _ = super::remarks(local);
+    let _ = super::notices(local);
     if let Ok((log, _)) = local.log() {
         let _ = format!("{log:?}");
     }

@@ -456,7 +456,7 @@ fn cache_survives_restart_and_overrides_bootstrap_dcs() {
 fn bootstrap_dcs_differences_from_cluster_are_listed() {
     let dcs =
         json!({"ttl": "40", "pause": null, "postgresql": {"use_slots": true, "parameters": {"max_connections": 200, "work_mem": "4MB"}}});
-    let differences = |dynamic: Value| bootstrap::without_effect(&document(dcs.clone()), &document(dynamic));
+    let differences = |dynamic: Value| bootstrap::differing_paths(&document(dcs.clone()), &document(dynamic));
     assert_eq!(differences(dcs.clone()), Vec::<String>::new());
     let stored = json!({"ttl": 40, "loop_wait": 5, "postgresql": {"use_slots": false, "parameters": {"max_connections": 100}}});
     assert_eq!(differences(stored), ["postgresql.use_slots", "postgresql.parameters.max_connections", "postgresql.parameters.work_mem"]);

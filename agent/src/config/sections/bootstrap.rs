@@ -30,7 +30,7 @@ pub(crate) fn read(root: &Section<'_>) -> Result<Option<BootstrapSettings>, KeyE
 }
 
 /// Returns the paths of the `bootstrap.dcs` settings that differ from the cluster's configuration.
-pub(crate) fn without_effect(dcs: &Map<String, Value>, dynamic: &Map<String, Value>) -> Vec<String> {
+pub(crate) fn differing_paths(dcs: &Map<String, Value>, dynamic: &Map<String, Value>) -> Vec<String> {
     let mut found = Vec::new();
     collect_differences("", dcs, dynamic, &mut found);
     found

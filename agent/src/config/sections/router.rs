@@ -78,7 +78,7 @@ impl RouterSettings {
     }
 
     /// Returns the problems that validation reports but that do not prevent a router from starting. Blocks on file I/O.
-    pub(crate) fn doubts(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let tls = self.consoles.iter().filter_map(Endpoint::tls_problem).map(|problem| format!("`quorate.router.console`: {problem}"));
         let unknown = self.databases.iter().filter_map(|entry| {
             let (key, _) = pairs(&entry.options)?.into_iter().find(|(key, _)| !known_options().any(|known| known == *key))?;
@@ -197,7 +197,7 @@ mod tests {
         let settings =
             read(json!({"databases": databases, "max_replica_lag": "1MB", "console": ["host=/a", "host=b sslmode=sometimes"]})).unwrap();
         assert_eq!(settings.databases.iter().map(Database::is_portable).collect::<Vec<_>>(), [true, false, false]);
-        assert_eq!((settings.max_replica_lag, settings.consoles.len(), settings.doubts().len()), (Some(1 << 20), 2, 2));
+        assert_eq!((settings.max_replica_lag, settings.consoles.len(), settings.warnings().len()), (Some(1 << 20), 2, 2));
         for (section, expected) in [
             (json!({}), "is empty"),
             (json!({"include": "q.ini"}), "absolute path"),

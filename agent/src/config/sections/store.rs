@@ -125,7 +125,7 @@ impl StoreSettings {
     }
 
     /// Whether the store is one of Patroni's, and a file or a variable sets `key` in its section.
-    pub(crate) fn is_in_patronis_section(&self, key: &str) -> bool {
+    pub(crate) fn is_set_in_patroni_section(&self, key: &str) -> bool {
         STORES.contains(&self.section) && self.places.contains(&join(self.section, key))
     }
 

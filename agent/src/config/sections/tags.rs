@@ -27,7 +27,7 @@ pub(crate) fn published(configured: &Map<String, Value>) -> Tags {
 }
 
 /// Returns warnings about boolean tags that are false here but true in Patroni, which treats any non-empty string as true.
-pub(crate) fn quoted(configured: &Map<String, Value>) -> impl Iterator<Item = String> {
+pub(crate) fn quoted_false_warnings(configured: &Map<String, Value>) -> impl Iterator<Item = String> {
     // Patroni does parse `nostream` as a boolean.
     BOOLEAN_TAGS.into_iter().filter(|key| *key != "nostream").filter_map(|key| {
         let value = configured.get(key).filter(|value| value.is_string() && values::bool_word(value) == Some(false))?;
@@ -39,7 +39,7 @@ pub(crate) fn quoted(configured: &Map<String, Value>) -> impl Iterator<Item = St
 }
 
 /// Returns warnings about conflicting tags, in Patroni's wording.
-pub(crate) fn contradictions(configured: &Map<String, Value>) -> Vec<String> {
+pub(crate) fn conflict_warnings(configured: &Map<String, Value>) -> Vec<String> {
     PRIORITY_PAIRS
         .into_iter()
         .filter_map(|(switch, priority)| {
@@ -70,12 +70,12 @@ mod tests {
     #[test]
     fn quoted_false_tag_causes_warning() {
         let configured = json!({"nofailover": "false", "nosync": false, "clonefrom": "true", "mine": "false"});
-        let warnings: Vec<String> = quoted(configured.as_object().expect("an object")).collect();
+        let warnings: Vec<String> = quoted_false_warnings(configured.as_object().expect("an object")).collect();
         assert!(matches!(&warnings[..], [one] if one.contains("tags.nofailover") && one.contains("Patroni as true")), "{warnings:?}");
     }
 
     fn conflicts(value: Value) -> Vec<String> {
-        contradictions(value.as_object().expect("an object"))
+        conflict_warnings(value.as_object().expect("an object"))
     }
 
     /// Must hold: C11-1

@@ -18,7 +18,7 @@ impl HostStore {
     pub(crate) const SECTION: &str = "host_store";
 
     /// Rejects the store if it is closed, or if the node would write the keys of another member or cluster through it.
-    pub(crate) fn admit(&self, node: &StoreSettings) -> Result<(), KeyError> {
+    pub(crate) fn check_matches_node(&self, node: &StoreSettings) -> Result<(), KeyError> {
         let StoreSettings { scope, name, namespace, .. } = node;
         let same = |one: &str, other: &str| one.trim_matches('/') == other.trim_matches('/');
         let problem = match self {

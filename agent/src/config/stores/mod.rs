@@ -171,7 +171,7 @@ fn config(settings: &StoreSettings) -> StoreConfig {
     let mut config = StoreConfig::new(settings.section, settings.options.clone());
     // Patroni ignores unknown keys in files, and loading has already warned about them. The registry validates keys that were set in code.
     if let Some(known) = settings.registry().factory(settings.section).ok().and_then(|factory| factory.options()) {
-        config.options.retain(|name, _| known.contains(&name.as_str()) || !settings.is_in_patronis_section(name));
+        config.options.retain(|name, _| known.contains(&name.as_str()) || !settings.is_set_in_patroni_section(name));
     }
     config.namespace.clone_from(&settings.namespace);
     config

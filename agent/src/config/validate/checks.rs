@@ -19,7 +19,7 @@ const LOCAL_ONLY_HOSTS: [&str; 5] = ["127.0.0.1", "0.0.0.0", "*", "::1", "localh
 /// The programs that an agent requires.
 const PROGRAMS: [&str; 6] = ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready"];
 
-pub(super) fn wrong_unless(is_valid: bool) -> Result<(), String> {
+pub(super) fn ensure_valid(is_valid: bool) -> Result<(), String> {
     if is_valid { Ok(()) } else { Err("Wrong value".to_owned()) }
 }
 
@@ -159,8 +159,8 @@ pub(super) fn log_format(value: &Value, _: &Context) -> Result<(), String> {
 
 pub(super) fn watchdog_mode(value: &Value, _: &Context) -> Result<(), String> {
     match value {
-        Value::Bool(on) => wrong_unless(!on),
-        Value::String(word) => wrong_unless(["off", "automatic", "required"].contains(&word.as_str())),
+        Value::Bool(on) => ensure_valid(!on),
+        Value::String(word) => ensure_valid(["off", "automatic", "required"].contains(&word.as_str())),
         _ => Err("expected type is not a string".to_owned()),
     }
 }

@@ -19,7 +19,7 @@ use super::tree::join;
 use super::{STORES, files, node, secrets, security, yaml};
 
 /// The lowest `ttl` that Patroni accepts, in seconds. Only `quorate.low_ttl` allows less.
-pub(crate) const USUAL_LOWEST_TTL: u16 = 20;
+pub(crate) const STANDARD_MIN_TTL: u16 = 20;
 
 /// Options of `--validate-config`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -94,7 +94,7 @@ fn node_findings(local: &LocalConfig, subject: Subject) -> Vec<String> {
     let (paths, mut findings): (Vec<String>, Vec<String>) =
         outcomes.filter_map(|outcome| Some((outcome.path.clone(), format_finding(local, outcome)?))).unzip();
     // Check the configuration as a whole, without repeating findings.
-    let problems = if context.inspects_host() { node::problems(local) } else { Vec::new() };
+    let problems = if context.inspects_host() { node::startup_errors(local) } else { Vec::new() };
     for problem in problems {
         let key = match &problem {
             ConfigError::Key(error) => error.key.as_str(),
@@ -125,7 +125,7 @@ fn validate_router(local: &LocalConfig) -> Vec<String> {
 }
 
 fn router_warnings(local: &LocalConfig) -> Vec<String> {
-    local.router().ok().flatten().map(|router| router.doubts()).unwrap_or_default()
+    local.router().ok().flatten().map(|router| router.warnings()).unwrap_or_default()
 }
 
 /// Whether `path` is `outer` or lies below it.
@@ -263,7 +263,7 @@ enum Rule {
     /// A number within bounds, optionally with a unit.
     Number { strictly: bool, least: Option<i64>, most: Option<i64>, unit: Option<&'static str>, aligned: Option<i64> },
     /// One of a fixed set of strings.
-    Word { words: &'static [&'static str], exactly: bool },
+    Choice { words: &'static [&'static str], exactly: bool },
     /// A mapping with these keys. Other keys are ignored.
     Keys(Vec<(Key, Rule)>),
     /// A non-empty list whose items all satisfy this rule.
@@ -283,7 +283,7 @@ enum Key {
     /// At least one of these keys, each with its own rule.
     OneOf(Vec<(&'static str, Rule)>),
     /// At most one of these keys, each with its own rule.
-    NotTwoOf(Vec<(&'static str, Rule)>),
+    AtMostOneOf(Vec<(&'static str, Rule)>),
 }
 
 impl Rule {
@@ -306,13 +306,13 @@ impl Rule {
                         && most.is_none_or(|most| number <= most)
                         && aligned.is_none_or(|aligned| number % aligned == 0)
                 });
-                vec![outcome_of(value, checks::wrong_unless(fits))]
+                vec![outcome_of(value, checks::ensure_valid(fits))]
             }
-            Self::Word { words, exactly } => {
+            Self::Choice { words, exactly } => {
                 let fits = value
                     .as_str()
                     .is_some_and(|text| words.iter().any(|word| if *exactly { *word == text } else { word.eq_ignore_ascii_case(text) }));
-                vec![outcome_of(value, checks::wrong_unless(fits))]
+                vec![outcome_of(value, checks::ensure_valid(fits))]
             }
             Self::Keys(keys) => match value {
                 Value::Object(map) => keys.iter().flat_map(|(key, rule)| key.check(rule, map, context)).collect(),
@@ -375,12 +375,12 @@ impl Key {
             Self::Optional(key) => map.get(*key).map_or_else(Vec::new, |value| under_key(key, rule, value)),
             Self::OrEmpty(key) => under_key(key, rule, map.get(*key).unwrap_or(&Value::String(String::new()))),
             Self::OneOf(keys) if keys.iter().all(|(key, _)| !map.contains_key(*key)) => keys.iter().map(|(key, _)| missing(key)).collect(),
-            Self::NotTwoOf(keys) if keys.iter().filter(|(key, _)| map.contains_key(*key)).count() > 1 => {
+            Self::AtMostOneOf(keys) if keys.iter().filter(|(key, _)| map.contains_key(*key)).count() > 1 => {
                 let names: Vec<String> = keys.iter().map(|(key, _)| format!("'{key}'")).collect();
                 let reason = format!("Multiple of ({}) provided", names.join(", "));
                 vec![Outcome::invalid(None, reason, Severity::Value)]
             }
-            Self::OneOf(keys) | Self::NotTwoOf(keys) => keys
+            Self::OneOf(keys) | Self::AtMostOneOf(keys) => keys
                 .iter()
                 .filter_map(|(key, rule)| Some((key, rule, map.get(*key)?)))
                 .flat_map(|(key, rule, value)| under_key(key, rule, value))

@@ -2,7 +2,7 @@
 
 use super::Type::{Boolean, Integer, List, Mapping, Text};
 use super::checks;
-use super::{Check, Key, Rule, Type, USUAL_LOWEST_TTL};
+use super::{Check, Key, Rule, STANDARD_MIN_TTL, Type};
 
 fn required(key: &'static str, rule: Rule) -> (Key, Rule) {
     (Key::Required(key), rule)
@@ -17,7 +17,7 @@ fn one_of(keys: Vec<(&'static str, Rule)>) -> (Key, Rule) {
 }
 
 fn at_most_one_of(keys: Vec<(&'static str, Rule)>) -> (Key, Rule) {
-    (Key::NotTwoOf(keys), Rule::Keys(Vec::new()))
+    (Key::AtMostOneOf(keys), Rule::Keys(Vec::new()))
 }
 
 /// Returns rules for optional keys of one type.
@@ -48,7 +48,7 @@ fn number(least: i64, most: Option<i64>) -> Rule {
 }
 
 fn word(words: &'static [&'static str]) -> Rule {
-    Rule::Word { words, exactly: true }
+    Rule::Choice { words, exactly: true }
 }
 
 fn passes(expected: Type, check: Check) -> Rule {
@@ -98,7 +98,7 @@ fn log() -> Rule {
     Rule::Keys(vec![
         optional("type", word(&["plain", "json"])),
         optional("level", word(&["DEBUG", "INFO", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL"])),
-        optional("traceback_level", Rule::Word { words: &["DEBUG", "ERROR"], exactly: false }),
+        optional("traceback_level", Rule::Choice { words: &["DEBUG", "ERROR"], exactly: false }),
         optional("format", Rule::Passes(None, checks::log_format)),
         optional("dateformat", text()),
         optional("static_fields", Rule::Is(Mapping)),
@@ -131,7 +131,7 @@ fn rest_api() -> Rule {
         optional("request_queue_size", integer(Some(0), Some(4096))),
         optional("handshake_timeout", integer(Some(1), None)),
         optional("request_timeout", integer(Some(1), None)),
-        optional("server_tokens", Rule::Word { words: &["minimal", "productonly", "original"], exactly: false }),
+        optional("server_tokens", Rule::Choice { words: &["minimal", "productonly", "original"], exactly: false }),
     ])
 }
 
@@ -161,7 +161,7 @@ fn bootstrap(low_ttl: bool) -> Rule {
         optional("archive_cleanup_command", text()),
         optional("recovery_min_apply_delay", text()),
     ]);
-    let (min_ttl, min_retry_timeout) = if low_ttl { (5, 1) } else { (USUAL_LOWEST_TTL.into(), 3) };
+    let (min_ttl, min_retry_timeout) = if low_ttl { (5, 1) } else { (STANDARD_MIN_TTL.into(), 3) };
     let seconds = Rule::Number { strictly: false, least: Some(0), most: None, unit: Some("s"), aligned: None };
     let dcs = Rule::Keys(vec![
         optional("ttl", number(min_ttl, None)),

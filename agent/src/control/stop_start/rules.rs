@@ -187,7 +187,7 @@ impl Observed {
     }
 
     /// Returns the recorded leader of a standby cluster, if it is running and only needs the lock.
-    pub(super) fn standby_leader_to_appoint(&self, record: &StopRecord) -> Option<&Member> {
+    pub(super) fn standby_leader_without_lock(&self, record: &StopRecord) -> Option<&Member> {
         if !self.is_standby_cluster() || !self.view.is_unlocked() {
             return None;
         }

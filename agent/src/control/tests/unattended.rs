@@ -105,7 +105,7 @@ async fn quoratectl_restart_sees_preceding_edit_config() {
     tool.put_later("members/pg1", PENDING, secs(2));
     tool.run(&["edit-config", "demo", "-p", "max_connections=200", "--force"]).await;
     let outcome = tool.run(&["restart", "demo", "--pending", "--force"]).await;
-    assert!(outcome.printed.contains("Success: restart on member pg1"), "{}", outcome.whole());
+    assert!(outcome.printed.contains("Success: restart on member pg1"), "{}", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +135,7 @@ async fn stored_request_is_withdrawn_if_leader_already_changed() {
     let request = dcs_core::model::FailoverRequest { candidate: Some("pg1".into()), ..Default::default() };
     for (leader, expected) in [("pg0", None), ("pg2", Some("pg2".into()))] {
         let tool = demo(&[("leader", leader), ("failover", r#"{"member":"pg1"}"#)]).await;
-        assert_eq!(tool.client().session().withdraw_if_overtaken(Some(&"pg0".into()), &request).await, expected);
+        assert_eq!(tool.client().session().withdraw_if_superseded(Some(&"pg0".into()), &request).await, expected);
         assert_eq!(tool.stored("failover").unwrap().contains("pg1"), expected.is_none());
     }
 }
@@ -144,7 +144,7 @@ async fn stored_request_is_withdrawn_if_leader_already_changed() {
 async fn quoratectl_falls_back_to_store_if_leader_is_frozen() {
     let mut tool = demo(&[]).await.slow("//pg0:", FROZEN);
     let outcome = tokio::time::timeout(secs(10), tool.run(&["failover", "demo", "--candidate", "pg1", "--force"])).await.unwrap();
-    assert!(outcome.printed.contains("falling back to DCS") && tool.stored("failover").is_some(), "{}", outcome.whole());
+    assert!(outcome.printed.contains("falling back to DCS") && tool.stored("failover").is_some(), "{}", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use crate::console::failure::Failure;
 use crate::ctl::commands::raft::{Options, Shown};
 use crate::ctl::raft_names::{ByName, is_name};
 use crate::ctl::render::output::Format;
-use crate::ctl::syntax::raft::{RaftCommand, RaftFormat, Timeout, TypedRaft};
+use crate::ctl::syntax::raft::{RaftArgs, RaftCommand, RaftFormat, Timeout};
 use crate::ctl::syntax::usage;
 
 impl RaftFormat {
@@ -30,7 +30,7 @@ impl Timeout {
     }
 }
 
-impl TypedRaft {
+impl RaftArgs {
     /// Builds the job. Member names are resolved to addresses later, after the configuration has been read.
     pub(super) fn job(mut self, program: &str) -> Result<Job, Failure> {
         if self.nodes_mut().into_iter().any(|node| is_name(node)) {

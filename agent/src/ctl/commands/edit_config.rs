@@ -117,10 +117,10 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
         let changed = options.requested.apply_to(context, &data).await?;
         (document(&changed), changed)
     };
-    let found = context.on(&cluster).review(&changed, review::concerns_servers(&data, &changed)).await?;
+    let found = context.on(&cluster).review(&changed, review::needs_server_review(&data, &changed)).await?;
     if dry_run {
         let diff = (!options.quiet).then(|| diff::unified(&before, &after));
-        return preview(context, diff.as_deref().unwrap_or_default(), &found, review::restarts(&data, &changed));
+        return preview(context, diff.as_deref().unwrap_or_default(), &found, review::parameters_needing_restart(&data, &changed));
     }
     if same_data(&data, &changed) {
         return if options.quiet { Ok(()) } else { context.console.line("Not changed") };

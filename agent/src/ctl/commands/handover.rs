@@ -7,7 +7,7 @@ use ha_engine::settings::GlobalConfig;
 use http::StatusCode;
 
 use crate::console::failure::Failure;
-use crate::control::handover::{self, Checks, Latitude, Request, Stored};
+use crate::control::handover::{self, Checks, Fallback, Request, Stored};
 use crate::control::session::Session;
 use crate::control::{Error, ErrorKind};
 use crate::ctl::context::{Cluster, Context};
@@ -47,7 +47,7 @@ impl Kind {
     }
 
     fn word(&self) -> &'static str {
-        self.control_kind().word()
+        self.control_kind().as_str()
     }
 }
 
@@ -127,10 +127,10 @@ async fn send_through_store(context: &mut Context, cluster: &Cluster, view: &Clu
     let old = view.leader_name();
     let title = request.kind.title();
     match context.on(cluster).store_handover(old, request).await? {
-        Stored::Overtaken(new) if request.at.is_some() => {
+        Stored::Superseded(new) if request.at.is_some() => {
             context.console.refusal(format!("{title} failed, details: {new} has taken over meanwhile"))
         }
-        Stored::Overtaken(new) => report_success(context, cluster, &success_message(request, &new)).await,
+        Stored::Superseded(new) => report_success(context, cluster, &success_message(request, &new)).await,
         Stored::Pending if context.console.is_strict() && request.at.is_none() => {
             context.console.progress("Waiting for the new leader");
             let session = Session { limit: Some(summary::modes(view).ttl + PROMOTION_ALLOWANCE), ..context.on(cluster) };
@@ -147,12 +147,13 @@ async fn send_through_store(context: &mut Context, cluster: &Cluster, view: &Clu
 async fn send(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<String, Error> {
     let session = Session { cluster, agents: &*context.agents, limit: None };
     let leader = view.leader_member();
-    let response = session.request_handover(view, request, Latitude::Store);
-    let (response, is_slow) = preparation::showing(&mut context.console, session, leader, response).await;
+    let response = session.request_handover(view, request, Fallback::Store);
+    let (response, is_slow) = preparation::with_progress(&mut context.console, session, leader, response).await;
     if !is_slow || !response.as_ref().is_err_and(|error| error.kind == ErrorKind::Unfinished && error.status.is_some()) {
         return response;
     }
-    let (handover, _) = preparation::showing(&mut context.console, session, leader, session.await_successor(view.leader_name())).await;
+    let (handover, _) =
+        preparation::with_progress(&mut context.console, session, leader, session.await_successor(view.leader_name())).await;
     // An error with an HTTP status keeps the caller from writing the request to the store again.
     let new = handover.map_err(|error| Error { status: Some(StatusCode::SERVICE_UNAVAILABLE.as_u16()), ..error })?.new_leader;
     Ok(success_message(request, &new))

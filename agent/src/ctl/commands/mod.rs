@@ -47,7 +47,7 @@ async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() ->
     let wait = Wait::new(limit);
     loop {
         match condition().await {
-            Err(reason) => wait.again(reason).await.map_err(|error| error.message)?,
+            Err(reason) => wait.sleep_or_fail(reason).await.map_err(|error| error.message)?,
             done => return done,
         }
     }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::control::members::{NewServer, Progress};
-use crate::control::session::STEP;
+use crate::control::session::STEP_TIMEOUT;
 use crate::control::{Error, ErrorKind, Reinitialize};
 use crate::ctl::context::{Cluster, Context};
 use crate::ctl::members::{self, Action, Wanted};
@@ -114,7 +114,7 @@ impl PendingMember {
             Progress::Running => return Ok(true),
             Progress::Failed(problem) => return Err(format!("it {problem}")),
             Progress::Copying | Progress::Working => self.progressed_at = Instant::now(),
-            Progress::Waiting if self.progressed_at.elapsed() < STEP => {}
+            Progress::Waiting if self.progressed_at.elapsed() < STEP_TIMEOUT => {}
             Progress::Waiting => {
                 return Err(format!("it has no new server, and is in the state `{}`; read its log", Status(&status).state()));
             }

@@ -85,7 +85,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         }
         let session = Session { cluster: &cluster, agents: &*context.agents, limit: None };
         let (response, _) =
-            preparation::showing(&mut context.console, session, Some(&member), session.request_restart(&member, &restart, at)).await;
+            preparation::with_progress(&mut context.console, session, Some(&member), session.request_restart(&member, &restart, at)).await;
         match response {
             Ok(response) => {
                 context

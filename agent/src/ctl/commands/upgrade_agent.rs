@@ -91,7 +91,11 @@ async fn ensure_started(context: &Context, cluster: &Cluster, member: &Member, s
     if !Status(status).has_failed_to_start() {
         return Ok(());
     }
-    Err(context.on(cluster).explained(member, Error::new(ErrorKind::Failed, "it is in the state `start failed`")).await.to_string())
+    Err(context
+        .on(cluster)
+        .with_start_failure(member, Error::new(ErrorKind::Failed, "it is in the state `start failed`"))
+        .await
+        .to_string())
 }
 
 /// Requests a health check endpoint, and returns the status code and the JSON body.

@@ -114,7 +114,7 @@ async fn point_in_time(context: &mut Context, target: &Target, scope: &str, text
     }
     let text = zones::with_offset(context, find_cluster(context, target, scope), text).await?;
     let at = time.scheduled(&text)?.ok_or_else(|| Failure::error("--since needs a timestamp or a duration (e.g. 10min)"))?;
-    context.console.remark(&format!("Showing the entries since {}", time.describe(at.instant())));
+    context.console.note_on_stderr(&format!("Showing the entries since {}", time.describe(at.instant())));
     Ok(at.instant())
 }
 

@@ -2,10 +2,10 @@
 
 use clap::{ArgGroup, Args};
 
-use super::{Force, TypedFormat};
+use super::{Force, FormatArg};
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedBackup {
+pub(crate) struct BackupArgs {
     /// The cluster
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: Option<String>,
@@ -14,7 +14,7 @@ pub(crate) struct TypedBackup {
     pub(crate) list: bool,
     /// With --list: the output format
     #[arg(short, long, value_enum, default_value = "pretty", requires = "list")]
-    pub(crate) format: TypedFormat,
+    pub(crate) format: FormatArg,
     /// List the backups outside the retention and delete them; this confirms a shorter retention
     #[arg(long, conflicts_with = "list")]
     pub(crate) expire: bool,
@@ -24,7 +24,7 @@ pub(crate) struct TypedBackup {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedOperation {
+pub(crate) struct OperationArgs {
     /// The cluster
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: String,
@@ -39,7 +39,7 @@ pub(crate) struct TypedOperation {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedUpgradePostgres {
+pub(crate) struct UpgradePostgresArgs {
     /// The new major version, such as 18
     #[arg(long, value_name = "INTEGER")]
     pub(crate) to: Option<u32>,
@@ -50,12 +50,12 @@ pub(crate) struct TypedUpgradePostgres {
     #[arg(long, conflicts_with_all = ["to", "keep"])]
     pub(crate) go_back: bool,
     #[command(flatten)]
-    pub(crate) common: TypedOperation,
+    pub(crate) common: OperationArgs,
 }
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_name", "rehearse"]))]
-pub(crate) struct TypedRestore {
+pub(crate) struct RestoreArgs {
     /// Keep the commits up to this time, which needs a zone (e.g. "2026-12-18 15:04:05+01", or "... CET")
     #[arg(long, value_name = "TIME")]
     pub(crate) to_time: Option<String>,
@@ -69,5 +69,5 @@ pub(crate) struct TypedRestore {
     #[arg(long)]
     pub(crate) rehearse: bool,
     #[command(flatten)]
-    pub(crate) common: TypedOperation,
+    pub(crate) common: OperationArgs,
 }

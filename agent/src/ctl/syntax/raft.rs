@@ -6,18 +6,18 @@ use super::Force;
 
 #[derive(Debug, Args)]
 #[command(disable_help_subcommand = true, subcommand_required = true)]
-pub(crate) struct TypedRaft {
+pub(crate) struct RaftArgs {
     #[command(subcommand)]
     pub(crate) command: RaftCommand,
 }
 
-impl TypedRaft {
+impl RaftArgs {
     /// Returns the arguments that identify a node.
     pub(crate) fn nodes_mut(&mut self) -> Vec<&mut String> {
         match &mut self.command {
-            RaftCommand::Add(TypedAdd { node, .. }) | RaftCommand::Remove(TypedRemove { node, .. }) => vec![node],
-            RaftCommand::Replace(TypedReplace { old, new, .. }) => vec![old, new],
-            RaftCommand::Status(TypedStatus { node, .. }) | RaftCommand::Transfer(TypedTransfer { node }) => node.iter_mut().collect(),
+            RaftCommand::Add(AddArgs { node, .. }) | RaftCommand::Remove(RemoveArgs { node, .. }) => vec![node],
+            RaftCommand::Replace(ReplaceArgs { old, new, .. }) => vec![old, new],
+            RaftCommand::Status(StatusArgs { node, .. }) | RaftCommand::Transfer(TransferArgs { node }) => node.iter_mut().collect(),
         }
     }
 }
@@ -25,15 +25,15 @@ impl TypedRaft {
 #[derive(Debug, Subcommand)]
 pub(crate) enum RaftCommand {
     /// Wait until a new node has joined; nodes join automatically through their partners
-    Add(TypedAdd),
+    Add(AddArgs),
     /// Remove a node permanently
-    Remove(TypedRemove),
+    Remove(RemoveArgs),
     /// Wait until a new node has joined, then remove the old one
-    Replace(TypedReplace),
+    Replace(ReplaceArgs),
     /// Show the status of each node, as reported by the leader and by the node itself
-    Status(TypedStatus),
+    Status(StatusArgs),
     /// Transfer Raft leadership to another node
-    Transfer(TypedTransfer),
+    Transfer(TransferArgs),
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -48,7 +48,7 @@ pub(crate) enum RaftFormat {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedStatus {
+pub(crate) struct StatusArgs {
     /// Show the view of this node, by name or address, instead of the leader's
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) node: Option<String>,
@@ -65,7 +65,7 @@ pub(crate) struct Timeout {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedAdd {
+pub(crate) struct AddArgs {
     /// The member's name, or the `raft.self_addr` of the node
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: String,
@@ -74,7 +74,7 @@ pub(crate) struct TypedAdd {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedRemove {
+pub(crate) struct RemoveArgs {
     /// The member's name, or the `raft.self_addr` of the node
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: String,
@@ -83,7 +83,7 @@ pub(crate) struct TypedRemove {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedReplace {
+pub(crate) struct ReplaceArgs {
     /// The member's name, or the `raft.self_addr` of the node to remove
     #[arg(value_name = "OLD")]
     pub(crate) old: String,
@@ -97,7 +97,7 @@ pub(crate) struct TypedReplace {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedTransfer {
+pub(crate) struct TransferArgs {
     /// The new leader's name or address; by default the voter with the most complete log
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: Option<String>,

@@ -11,7 +11,7 @@ use super::definition;
 use crate::console::failure::Failure;
 
 /// Whether clap's error is really a request for help or the version.
-pub(crate) fn is_answer(error: &clap::Error) -> bool {
+pub(crate) fn is_help_or_version(error: &clap::Error) -> bool {
     matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion)
 }
 

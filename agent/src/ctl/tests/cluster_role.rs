@@ -66,7 +66,7 @@ async fn demotion_waits_until_old_and_new_leader_run_as_standbys() {
         outcome.requests,
         [format!(r#"{PATCH} {{"standby_cluster":{{"host":"10.9.0.1","port":5433,"restore_command":"fetch %f"}}}}"#)]
     );
-    insta::assert_snapshot!("demote_cluster", outcome.whole());
+    insta::assert_snapshot!("demote_cluster", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -82,5 +82,5 @@ async fn promotion_removes_standby_section_and_waits_for_primary() {
     tool.put_later("members/pg1", primary, Duration::from_millis(1_500));
     let outcome = tool.run(&["promote-cluster", "demo"]).await;
     assert_eq!(outcome.requests, [r#"PATCH http://pg1:8008/config {"standby_cluster":null}"#]);
-    insta::assert_snapshot!("promote_cluster", outcome.whole());
+    insta::assert_snapshot!("promote_cluster", outcome.transcript());
 }

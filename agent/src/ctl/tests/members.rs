@@ -18,7 +18,7 @@ async fn reload_prints_response_of_every_member() {
         .agent("POST http://pg0:8008/reload", 202, "reload scheduled")
         .agent("POST http://pg1:8008/reload", 200, "")
         .agent("POST http://pg2:8008/reload", 500, "no");
-    insta::assert_snapshot!("reload", tool.run(&["reload", "demo"]).await.whole());
+    insta::assert_snapshot!("reload", tool.run(&["reload", "demo"]).await.transcript());
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn reload_continues_after_unreachable_member() {
         "Failed: reload for member pg0, http://pg0:8008/reload: connection refused\n\
          Reload request received for member pg1 and will be processed within 10 seconds\n"
     );
-    assert!(outcome.whole().ends_with("--- stderr\n--- exit 1\n"));
+    assert!(outcome.transcript().ends_with("--- stderr\n--- exit 1\n"));
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn restart_prompts_for_time_confirmation_and_version() {
         .agent("POST http://pg2:8008/restart", 409, "Another restart is already scheduled");
     let outcome = tool.run(&["restart", "demo"]).await;
     assert_eq!(outcome.requests[0], "POST http://pg0:8008/restart {}");
-    insta::assert_snapshot!("restart", outcome.whole());
+    insta::assert_snapshot!("restart", outcome.transcript());
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn reinit_wait_gives_up_on_unreachable_member() {
         "{}",
         outcome.printed
     );
-    assert!(outcome.whole().ends_with("--- stderr\n--- exit 1\n"));
+    assert!(outcome.transcript().ends_with("--- stderr\n--- exit 1\n"));
 }
 
 #[tokio::test]

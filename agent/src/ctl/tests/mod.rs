@@ -1,14 +1,14 @@
 //! Tests of complete commands on an in-memory store.
 
-mod changing;
+mod cluster_actions;
 mod cluster_role;
-mod configuring;
-mod looking;
+mod edit_config;
 mod members;
 mod most_wal;
 mod query;
 #[cfg(feature = "raft")]
 mod raft;
+mod read_only;
 mod refusals;
 mod stop_start;
 mod why;

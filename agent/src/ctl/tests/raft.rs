@@ -22,7 +22,7 @@ async fn status_lists_nodes_and_transfer_moves_leadership() {
     // With only one node configured, `quoratectl` discovers the others.
     let mut tool = tool(&nodes, 0, 0).await;
     let outcome = tool.run(&["raft", "status"]).await;
-    assert!(succeeded(&outcome), "{}", outcome.whole());
+    assert!(succeeded(&outcome), "{}", outcome.transcript());
     for address in &nodes.addresses {
         assert!(outcome.printed.contains(&format!("| {address} ")), "{}", outcome.printed);
     }
@@ -40,11 +40,11 @@ async fn status_lists_nodes_and_transfer_moves_leadership() {
 
     let other = nodes.addresses.iter().find(|address| **address != leader).unwrap();
     let outcome = tool.run(&["raft", "transfer", other]).await;
-    assert_eq!(outcome.printed, format!("Success: {other} leads the Raft cluster\n"), "{}", outcome.whole());
+    assert_eq!(outcome.printed, format!("Success: {other} leads the Raft cluster\n"), "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "transfer", other]).await;
     assert_eq!(outcome.printed, format!("{other} is already the Raft leader\n"));
     let outcome = tool.run(&["raft", "transfer"]).await;
-    assert!(succeeded(&outcome) && !outcome.printed.contains(other), "{}", outcome.whole());
+    assert!(succeeded(&outcome) && !outcome.printed.contains(other), "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "transfer", "127.0.0.1:1"]).await;
     assert!(outcome.error().starts_with("127.0.0.1:1 is not a member of the Raft cluster"), "{}", outcome.error());
 }
@@ -68,7 +68,7 @@ async fn nodes_can_be_added_removed_and_replaced() {
     let already = format!("{fourth} is already a voting member of the Raft cluster\n");
     // The node joins automatically, and may be a voter before the command first polls.
     let added = outcome.printed.ends_with(&format!("Success: {fourth} votes in the Raft cluster\n")) || outcome.printed == already;
-    assert!(added, "{}", outcome.whole());
+    assert!(added, "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "add", &fourth]).await;
     assert_eq!(outcome.printed, already);
 
@@ -77,7 +77,7 @@ async fn nodes_can_be_added_removed_and_replaced() {
     assert_eq!(outcome.error(), "Aborted remove");
     let mut tool = declined.answering(&["y"]);
     let outcome = tool.run(&["raft", "remove", &fourth]).await;
-    assert!(outcome.printed.ends_with(&format!("Success: {fourth} is removed from the Raft cluster\n")), "{}", outcome.whole());
+    assert!(outcome.printed.ends_with(&format!("Success: {fourth} is removed from the Raft cluster\n")), "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "remove", "--force", &fourth]).await;
     assert!(outcome.error().starts_with(&format!("{fourth} is not a member of the Raft cluster")), "{}", outcome.error());
     nodes.stop_node(3).await;
@@ -88,8 +88,8 @@ async fn nodes_can_be_added_removed_and_replaced() {
     let outcome = tool.run(&["raft", "replace", "--force", &leader, &fifth]).await;
     let added =
         [format!("Success: {fifth} votes in the Raft cluster\n"), format!("{fifth} is already a voting member of the Raft cluster\n")];
-    assert!(added.iter().any(|line| outcome.printed.contains(line)), "{}", outcome.whole());
-    assert!(outcome.printed.ends_with(&format!("Success: {leader} is removed from the Raft cluster\n")), "{}", outcome.whole());
+    assert!(added.iter().any(|line| outcome.printed.contains(line)), "{}", outcome.transcript());
+    assert!(outcome.printed.ends_with(&format!("Success: {leader} is removed from the Raft cluster\n")), "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "replace", "--force", &fifth, &fifth]).await;
     assert!(outcome.error().contains("with itself: start the node"), "{}", outcome.error());
 }
@@ -104,12 +104,12 @@ async fn member_is_matched_by_any_spelling_of_its_address() {
     let mut tool = tool(&nodes, 0, 3).await;
 
     let outcome = tool.run(&["raft", "add", &alias]).await;
-    assert_eq!(outcome.printed, format!("{third} is already a voting member of the Raft cluster\n"), "{}", outcome.whole());
+    assert_eq!(outcome.printed, format!("{third} is already a voting member of the Raft cluster\n"), "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "transfer", &alias]).await;
     let leads = [format!("Success: {third} leads the Raft cluster\n"), format!("{third} is already the Raft leader\n")];
-    assert!(leads.contains(&outcome.printed), "{}", outcome.whole());
+    assert!(leads.contains(&outcome.printed), "{}", outcome.transcript());
     let outcome = tool.run(&["raft", "replace", "--force", &third, &alias]).await;
-    assert!(outcome.error().contains("with itself: start the node"), "{}", outcome.whole());
+    assert!(outcome.error().contains("with itself: start the node"), "{}", outcome.transcript());
 
     nodes.stop_node(2).await;
     let settled = |statuses: &[dcs_raft::status::Status]| {
@@ -117,7 +117,7 @@ async fn member_is_matched_by_any_spelling_of_its_address() {
     };
     nodes.until("another node leads", settled).await;
     let outcome = tool.run(&["raft", "remove", "--force", &alias]).await;
-    assert_eq!(outcome.printed, format!("Success: {third} is removed from the Raft cluster\n"), "{}", outcome.whole());
+    assert_eq!(outcome.printed, format!("Success: {third} is removed from the Raft cluster\n"), "{}", outcome.transcript());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,7 +139,7 @@ async fn rejected_removal_shows_leader_error() {
     };
     nodes.until("the leader detects the stopped node", is_disconnected).await;
     let outcome = tool.run(&["raft", "remove", "--force", &nodes.addresses[followers[1]]]).await;
-    assert!(outcome.error().contains("which is not a majority"), "{}", outcome.whole());
+    assert!(outcome.error().contains("which is not a majority"), "{}", outcome.transcript());
 
     let outcome = tool.run(&["raft", "status"]).await;
     assert!(succeeded(&outcome));
@@ -175,7 +175,11 @@ async fn missing_or_unreachable_nodes_are_reported() {
     let unreachable = format!("Cannot reach any node of the Raft cluster: {}: ", nodes.addresses[0]);
     assert!(outcome.error().starts_with(&unreachable), "{}", outcome.error());
     let outcome = tool.run(&["raft", "add", "nonsense"]).await;
-    assert!(outcome.whole().contains("Invalid value for 'HOST:PORT'") && outcome.whole().contains("exit 2"), "{}", outcome.whole());
+    assert!(
+        outcome.transcript().contains("Invalid value for 'HOST:PORT'") && outcome.transcript().contains("exit 2"),
+        "{}",
+        outcome.transcript()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -193,10 +197,10 @@ async fn member_names_resolve_to_raft_addresses() {
     tool.settings.scope = Some("demo".to_owned());
 
     let outcome = tool.run(&["raft", "transfer", "alive"]).await;
-    assert!(succeeded(&outcome) && outcome.printed.contains(&nodes.addresses[1]), "{}", outcome.whole());
+    assert!(succeeded(&outcome) && outcome.printed.contains(&nodes.addresses[1]), "{}", outcome.transcript());
     // While every Raft node on the host responds, none can be matched to the unreachable agent.
     let outcome = tool.run(&["raft", "remove", "dead", "--force"]).await;
-    assert!(outcome.whole().contains("agent does not respond"), "{}", outcome.whole());
+    assert!(outcome.transcript().contains("agent does not respond"), "{}", outcome.transcript());
     nodes.stop_node(2).await;
     // The stopped node may have been the leader.
     let is_running = |leader: &String| *leader != nodes.addresses[2];
@@ -204,5 +208,5 @@ async fn member_names_resolve_to_raft_addresses() {
         .until("the other two have a leader", |all| all.len() == 2 && all.iter().all(|it| it.leader.as_ref().is_some_and(is_running)))
         .await;
     let outcome = tool.run(&["raft", "remove", "dead", "--force"]).await;
-    assert_eq!(outcome.printed, format!("Success: {} is removed from the Raft cluster\n", nodes.addresses[2]), "{}", outcome.whole());
+    assert_eq!(outcome.printed, format!("Success: {} is removed from the Raft cluster\n", nodes.addresses[2]), "{}", outcome.transcript());
 }

@@ -44,7 +44,7 @@ async fn strict_makes_every_refusal_exit_with_1() {
         for (option, status, expected) in [("", refusal, 0), ("--strict ", refusal, 1), ("--strict ", 200, 0)] {
             let mut tool = demo(&scheduled).await.agent(&format!("{method} http://{url}"), status, "text");
             let outcome = run(&mut tool, &format!("{option}{line}")).await;
-            assert_eq!(exit_status(&outcome), expected, "{option}{line} after {status}: {}", outcome.whole());
+            assert_eq!(exit_status(&outcome), expected, "{option}{line} after {status}: {}", outcome.transcript());
         }
     }
 }
@@ -66,7 +66,7 @@ async fn strict_covers_results_that_are_not_http_errors() {
         (elsewhere, FAILOVER, 1),
     ] {
         let outcome = run(&mut tool, &format!("{line} --strict")).await;
-        assert_eq!(exit_status(&outcome), expected, "{line}: {}", outcome.whole());
+        assert_eq!(exit_status(&outcome), expected, "{line}: {}", outcome.transcript());
     }
 }
 
@@ -79,7 +79,7 @@ async fn strict_waits_for_result_of_stored_request() {
             tool.put_later("members/pg1", PRIMARY, Duration::from_secs(25));
         }
         let outcome = run(&mut tool, &format!("--strict {FAILOVER}")).await;
-        assert_eq!((exit_status(&outcome), outcome.printed.contains("Successfully")), (expected, is_promoted), "{}", outcome.whole());
+        assert_eq!((exit_status(&outcome), outcome.printed.contains("Successfully")), (expected, is_promoted), "{}", outcome.transcript());
     }
 }
 
@@ -90,7 +90,7 @@ async fn failover_is_not_stored_after_another_member_took_over() {
         let mut tool = demo(&[]).await.slow("//pg0:", FROZEN);
         tool.put_later("leader", winner, Duration::from_secs(3));
         let outcome = run(&mut tool, FAILOVER).await;
-        assert!(tool.stored("failover").is_none() && outcome.printed.contains(expected), "{}", outcome.whole());
+        assert!(tool.stored("failover").is_none() && outcome.printed.contains(expected), "{}", outcome.transcript());
     }
 }
 
@@ -99,7 +99,7 @@ async fn failover_is_not_stored_after_short_leader_stall() {
     let tool = demo(&[]).await.slow("POST", Duration::from_secs(20)).slow("liveness", Duration::from_secs(4));
     let mut tool = tool.agent("GET http://pg0:8008/liveness", 200, "").agent("POST http://pg0:8008/failover", 200, "Successfully");
     let outcome = run(&mut tool, FAILOVER).await;
-    assert!(tool.stored("failover").is_none() && outcome.printed.contains("Successfully"), "{}", outcome.whole());
+    assert!(tool.stored("failover").is_none() && outcome.printed.contains("Successfully"), "{}", outcome.transcript());
 }
 
 fn entry(last_second: u8, rule: &str, what: &str, verdict: Option<&str>) -> Value {
@@ -137,13 +137,13 @@ async fn refused_failover_prints_the_reason_from_the_journal() {
 #[tokio::test(start_paused = true)]
 async fn new_revision_of_unchanged_config_is_not_a_conflict() {
     for (concurrent_value, expected) in [(r#"{"ttl":30}"#, 0), (r#"{"ttl":35}"#, 1)] {
-        let mut tool = demo(&[("config", r#"{"ttl":30}"#)]).await.meanwhile("config", concurrent_value).answering(&["y"]);
+        let mut tool = demo(&[("config", r#"{"ttl":30}"#)]).await.with_concurrent_write("config", concurrent_value).answering(&["y"]);
         let outcome = run(&mut tool, "edit-config demo -s ttl=40").await;
         assert_eq!(
             (exit_status(&outcome), tool.stored("config").unwrap() == concurrent_value),
             (expected, expected == 1),
             "{}",
-            outcome.whole()
+            outcome.transcript()
         );
     }
 }
@@ -155,7 +155,7 @@ async fn reinit_wait_fails_if_the_clone_fails() {
     let tool = tool.agent(status, 200, r#"{"state":"running","postmaster_start_time":"old"}"#);
     let mut tool = tool.agent(status, 503, r#"{"state":"stopped","role":"uninitialized"}"#);
     let outcome = run(&mut tool, "reinit demo pg1 --force --wait").await;
-    assert!(exit_status(&outcome) == 1 && outcome.printed.contains("could not copy the data"), "{}", outcome.whole());
+    assert!(exit_status(&outcome) == 1 && outcome.printed.contains("could not copy the data"), "{}", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]

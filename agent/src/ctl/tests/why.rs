@@ -33,7 +33,7 @@ async fn with_journals() -> Tool {
 #[tokio::test(start_paused = true)]
 async fn journals_of_all_members_are_merged_in_time_order() {
     let outcome = with_journals().await.run(&["why", "demo"]).await;
-    insta::assert_snapshot!("why_pretty", outcome.whole());
+    insta::assert_snapshot!("why_pretty", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]

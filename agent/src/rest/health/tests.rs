@@ -4,7 +4,7 @@ use dcs_core::model::ServerState;
 use serde_json::json;
 
 use super::*;
-use crate::rest::testing::good_facts as replica;
+use crate::rest::testing::healthy_replica_facts as replica;
 
 fn primary() -> Facts {
     Facts { role: Role::Primary, streaming: false, received: Lsn::ZERO, replayed: Lsn::ZERO, ..replica() }

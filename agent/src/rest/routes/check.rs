@@ -14,7 +14,7 @@ use crate::certificates::Files;
 use crate::check::{self, Depth, Report, Survey};
 use crate::client::peers::HttpPeers;
 use crate::rest::app::App;
-use crate::rest::host::{Host, REQUEST};
+use crate::rest::host::{Host, PEER_REQUEST_TIMEOUT};
 use crate::rest::query::Query;
 use crate::rest::reply::{Reply, rendered};
 use crate::rest::{backup_metrics, check_metrics};
@@ -63,7 +63,7 @@ async fn check_for_monitoring(handle: EngineHandle, peers: Arc<HttpPeers>) -> Re
     let get = |url: String| {
         let url = if url.ends_with("/diagnostics") { url + "?monitoring=true" } else { url };
         let peers = &peers;
-        async move { peers.request(Method::GET, &url, REQUEST).await }
+        async move { peers.request(Method::GET, &url, PEER_REQUEST_TIMEOUT).await }
     };
     let survey = Survey::take(&snapshot.settings.scope, ready(view), ready(handle.known_members()), get).await;
     check::assess(&survey, Vec::new(), handle.clock().wall())

@@ -33,7 +33,7 @@ use super::host::Host;
 use super::reply::Reply;
 
 /// Handles one request.
-pub(super) async fn answer(app: &App, caller: Caller, request: Request<Incoming>) -> Response {
+pub(super) async fn handle_request(app: &App, caller: Caller, request: Request<Incoming>) -> Response {
     let started = app.handle.clock().now();
     let live = app.live();
     let (parts, body) = request.into_parts();

@@ -10,7 +10,7 @@ use ha_engine::routers::{HEARTBEAT, Routers};
 use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 
-use crate::format::router_json::{Call, HoldRequest, Reads, Report};
+use crate::format::router_json::{HoldRequest, Reads, Report, RouterRequest};
 use crate::rest::app::App;
 use crate::rest::body::Presence;
 use crate::rest::cache;
@@ -25,12 +25,12 @@ const CHECK_PERIOD: Duration = Duration::from_millis(2500);
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
-    let call: Call = match app.read_object(headers, body, Presence::Required).await.map(|call| serde_json::from_value(Value::Object(call)))
-    {
-        Ok(Ok(call)) => call,
-        Ok(Err(error)) => return Reply::error_page(StatusCode::BAD_REQUEST, format!("The body is not a router's request: {error}")),
-        Err(reply) => return reply,
-    };
+    let call: RouterRequest =
+        match app.read_object(headers, body, Presence::Required).await.map(|call| serde_json::from_value(Value::Object(call))) {
+            Ok(Ok(call)) => call,
+            Ok(Err(error)) => return Reply::error_page(StatusCode::BAD_REQUEST, format!("The body is not a router's request: {error}")),
+            Err(reply) => return reply,
+        };
     if call.name.is_empty() || call.name.len() > MAX_NAME || call.name.contains(char::is_control) {
         return Reply::error_page(StatusCode::BAD_REQUEST, format!("`name` must have 1 to {MAX_NAME} bytes and no control characters"));
     }

@@ -167,7 +167,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
     {
         return Reply::text(StatusCode::PRECONDITION_FAILED, refusal.record.what);
     }
-    let (status, sentence) = outcome.sentence(kind, request.candidate.as_ref());
+    let (status, sentence) = outcome.to_response(kind, request.candidate.as_ref());
     Reply::text(status, sentence)
 }
 
@@ -193,12 +193,12 @@ async fn record_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<Mem
 }
 
 impl Outcome {
-    fn sentence(&self, kind: Kind, candidate: Option<&MemberName>) -> Refusal {
+    fn to_response(&self, kind: Kind, candidate: Option<&MemberName>) -> Refusal {
         match (self, candidate) {
-            (Self::Led(by), Some(candidate)) if by != candidate => {
+            (Self::NewLeader(by), Some(candidate)) if by != candidate => {
                 (StatusCode::OK, format!("{} to \"{by}\" instead of \"{candidate}\"", kind.past_tense_title()))
             }
-            (Self::Led(by), _) => (StatusCode::OK, format!("Successfully {} to \"{by}\"", kind.past_tense())),
+            (Self::NewLeader(by), _) => (StatusCode::OK, format!("Successfully {} to \"{by}\"", kind.past_tense())),
             (Self::Failed, _) => (StatusCode::SERVICE_UNAVAILABLE, format!("{} failed", kind.title())),
             (Self::Unknown(waited), _) => {
                 let text =

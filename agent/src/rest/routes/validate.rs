@@ -27,7 +27,7 @@ pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body
         Ok(settings) => settings,
         Err(error) => return Reply::plain(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
     };
-    let overrides = host.settings.local().overrides(&document).into_iter().map(|found| format!("{found}; {}", Override::REMEDY));
+    let overrides = host.settings.local().overrides(&document).into_iter().map(|found| format!("{found}; {}", Override::HINT));
     let found = app.handle.postgres().preview_settings(settings, Deadline::after(PREVIEW_TIMEOUT)).await;
     let faults = |fatal| found.faults.iter().filter(move |(fault, _)| (*fault == Fault::Start) == fatal).map(|(_, error)| error.clone());
     let validation = Validation {

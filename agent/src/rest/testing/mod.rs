@@ -33,7 +33,7 @@ use crate::config::stores::RaftNode;
 use crate::config::{AgentSettings, Environment, LocalConfig, RestApiSettings};
 
 /// A generous timeout for waits that the test does not measure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIGURATION: &str = "
 scope: batman
@@ -101,18 +101,18 @@ pub(crate) struct FakePeers {
 }
 
 impl FakePeers {
-    pub(crate) fn answer(&self, name: &str, response: PeerAnswer) {
+    pub(crate) fn set_response(&self, name: &str, response: PeerAnswer) {
         self.responses.lock().unwrap().insert(name.to_owned(), response);
     }
 
     /// Whether a request to an unresponsive peer ran until its timeout.
-    pub(crate) fn waited_in_vain(&self) -> bool {
+    pub(crate) fn has_timed_out(&self) -> bool {
         self.timed_out.load(Ordering::SeqCst)
     }
 }
 
 /// Returns the facts of a running replica in a normal cluster whose leader is another node.
-pub(crate) fn good_facts() -> Facts {
+pub(crate) fn healthy_replica_facts() -> Facts {
     Facts {
         state: Some(ServerState::Running),
         role: Role::Replica,
@@ -130,7 +130,7 @@ pub(crate) fn good_facts() -> Facts {
     }
 }
 
-pub(crate) fn good_peer() -> PeerStatus {
+pub(crate) fn eligible_peer() -> PeerStatus {
     PeerStatus {
         in_recovery: true,
         position: Lsn(1000),
@@ -198,14 +198,14 @@ pub(crate) struct Node {
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: u16,
     pub(crate) headers: http::HeaderMap,
     pub(crate) body: String,
 }
 
-impl Answer {
-    pub(crate) fn said(&self) -> (u16, &str) {
+impl TestResponse {
+    pub(crate) fn status_and_body(&self) -> (u16, &str) {
         (self.status, &self.body)
     }
 
@@ -320,15 +320,15 @@ impl Node {
         self.change(|snapshot| snapshot.settings = settings);
     }
 
-    pub(crate) fn heard(&self) -> Vec<String> {
+    pub(crate) fn take_commands(&self) -> Vec<String> {
         std::mem::take(&mut self.script.lock().unwrap().received)
     }
 
-    pub(crate) async fn get(&self, target: &str) -> Answer {
+    pub(crate) async fn get(&self, target: &str) -> TestResponse {
         self.send("GET", target, None).await
     }
 
-    pub(crate) async fn send(&self, method: &str, target: &str, body: Option<&str>) -> Answer {
+    pub(crate) async fn send(&self, method: &str, target: &str, body: Option<&str>) -> TestResponse {
         self.send_with(&self.client, "http", method, target, body).await.unwrap()
     }
 
@@ -339,14 +339,14 @@ impl Node {
         method: &str,
         target: &str,
         body: Option<&str>,
-    ) -> Result<Answer, reqwest::Error> {
+    ) -> Result<TestResponse, reqwest::Error> {
         let url = format!("{scheme}://{}{target}", self.address);
         let mut request = client.request(method.parse().unwrap(), url);
         if let Some(body) = body {
             request = request.body(body.to_owned());
         }
         let response = request.send().await?;
-        Ok(Answer { status: response.status().as_u16(), headers: response.headers().clone(), body: response.text().await? })
+        Ok(TestResponse { status: response.status().as_u16(), headers: response.headers().clone(), body: response.text().await? })
     }
 
     /// Sends `request` verbatim, and reads until the server closes the connection.
@@ -354,13 +354,13 @@ impl Node {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = Vec::new();
-        tokio::time::timeout(PATIENCE, stream.read_to_end(&mut response)).await.expect("the server closes").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("the server closes").unwrap();
         String::from_utf8(response).unwrap()
     }
 }
 
 pub(crate) fn deadline() -> Deadline {
-    Deadline::after(PATIENCE)
+    Deadline::after(TEST_TIMEOUT)
 }
 
 /// Whether the server has neither responded nor closed the connection.

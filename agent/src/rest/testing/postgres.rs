@@ -58,12 +58,12 @@ impl FakePostgres {
         self.local.send_modify(change);
     }
 
-    pub(crate) fn say(&self, server: Option<ServerStatus>) {
+    pub(crate) fn set_status(&self, server: Option<ServerStatus>) {
         *self.server.lock().unwrap() = server;
     }
 
     /// Sets the duration of subsequent queries.
-    pub(crate) fn answer_after(&self, span: Duration) {
+    pub(crate) fn set_query_duration(&self, span: Duration) {
         *self.query_duration.lock().unwrap() = span;
     }
 
@@ -82,7 +82,7 @@ impl FakePostgres {
 }
 
 /// Returns the status of a standby that has replayed up to `position` and is not streaming.
-pub(crate) fn orphan(position: u64) -> ServerStatus {
+pub(crate) fn disconnected_standby(position: u64) -> ServerStatus {
     let monitor = StandbyMonitor { replayed: Lsn(position), ..StandbyMonitor::default() };
     ServerStatus { monitor: Monitor::Standby(monitor), ..standby(position) }
 }

@@ -48,7 +48,7 @@ async fn patch_changes_named_keys_and_wakes_the_loop() {
     assert_eq!((status, &config), (200, &expected));
     assert_eq!(node.stored().await, Some(expected));
     // One wake-up is for the write, and one for reading a configuration that is newer than the engine's view.
-    assert_eq!(node.heard(), ["wake", "wake"]);
+    assert_eq!(node.take_commands(), ["wake", "wake"]);
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ async fn concurrent_patches_both_apply_or_one_conflicts() {
             assert!(matches!(status, 200 | 409), "{status}");
             assert_eq!(stored.get(key).is_some(), status == 200, "{stored}");
         }
-        node.heard();
+        node.take_commands();
     }
 }
 
@@ -89,7 +89,7 @@ async fn concurrent_patches_both_apply_or_one_conflicts() {
 async fn put_replaces_configuration_unless_unchanged() {
     let node = Node::start().await;
     let put = async |body: &str| node.send("PUT", "/config", Some(body)).await;
-    assert_eq!(put(r#"{"ttl": 30}"#).await.said(), (200, r#"{"ttl": 30}"#));
+    assert_eq!(put(r#"{"ttl": 30}"#).await.status_and_body(), (200, r#"{"ttl": 30}"#));
     assert_eq!(node.stored().await, Some(json!({"ttl": 30})));
     let before = node.load().await.config.unwrap().revision;
     assert_eq!(put(r#"{"ttl": "30"}"#).await.status, 200);

@@ -10,7 +10,7 @@ use crate::rest::health::{Node as Health, is_healthy};
 use crate::rest::query::Query;
 use crate::rest::routes::ACTIONS;
 use crate::rest::status::Facts;
-use crate::rest::testing::{Node, good_facts};
+use crate::rest::testing::{Node, healthy_replica_facts};
 
 fn json() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
@@ -51,7 +51,7 @@ proptest! {
     /// Must hold: R7-3
     #[test]
     fn health_checks_accept_any_path_and_query(path in ".{0,40}", query in ".{0,60}", lag in "-?[0-9]{0,25}[a-zA-Z]{0,3}") {
-        let facts: Facts = good_facts();
+        let facts: Facts = healthy_replica_facts();
         let node = Health { facts: &facts, is_leader: false, tags: &Default::default() };
         is_healthy(&path, &Query::parse(Some(&query)), node);
         is_healthy("/replica", &Query::parse(Some(&format!("lag={lag}"))), node);
@@ -80,7 +80,7 @@ async fn arbitrary_json_bodies_get_a_response() {
             );
         }
         assert_eq!(node.get("/cluster").await.status, 200, "{body}");
-        node.heard();
+        node.take_commands();
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use crate::client::http::BasicCredentials;
 use crate::config::{BasicAuth, RestApiSettings, RestTimeouts, ServerTokens};
 use crate::rest::routes::ACTIONS;
-use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
+use crate::rest::testing::{Node, TEST_TIMEOUT, is_kept_waiting, settings};
 
 /// Must hold: R1-1
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn invalid_body_sends_no_command_to_the_engine() {
     let node = Node::start().await;
     assert_eq!(node.send("POST", "/reinitialize", Some("{force")).await.status, 400);
     assert_eq!(node.send("POST", "/restart", Some("[]")).await.status, 400);
-    assert_eq!(node.heard(), Vec::<String>::new());
+    assert_eq!(node.take_commands(), Vec::<String>::new());
 }
 
 fn with_password() -> RestApiSettings {
@@ -151,13 +151,13 @@ async fn only_modifying_requests_need_the_password() {
     }
     for (method, segment, _) in ACTIONS {
         let response = node.send(method, &format!("/{segment}"), Some("{}")).await;
-        assert_eq!(response.said(), (401, "no auth header received"), "{method} {segment}");
+        assert_eq!(response.status_and_body(), (401, "no auth header received"), "{method} {segment}");
         assert_eq!(response.header("www-authenticate"), Some("Basic realm=\"Patroni\""));
     }
     let key = BasicCredentials { username: "admin".to_owned(), password: Secret::new("secret") }.encoded();
     let good = node.raw(&format!("POST /reload HTTP/1.0\r\nAuthorization: Basic {key}\r\n\r\n")).await;
     assert!(good.starts_with("HTTP/1.0 202 ") && good.ends_with("reload scheduled"), "{good}");
-    assert_eq!(node.heard(), ["reload"]);
+    assert_eq!(node.take_commands(), ["reload"]);
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn unauthenticated_requests_change_nothing_on_any_route() {
             }
         }
     }
-    assert_eq!(node.heard(), Vec::<String>::new());
+    assert_eq!(node.take_commands(), Vec::<String>::new());
     let cluster = node.load().await;
     assert!(cluster.config.is_none() && cluster.failover.is_none(), "{cluster:?}");
 }
@@ -191,8 +191,8 @@ async fn unauthenticated_requests_change_nothing_on_any_route() {
 async fn allowlist_denies_changes_from_unlisted_addresses() {
     let listed = RestApiSettings { allowlist: vec!["10.0.0.0/8".to_owned()], ..settings() };
     let node = Node::with(&listed).await;
-    assert_eq!(node.send("POST", "/reload", None).await.said(), (403, "Access is denied"));
-    assert_eq!(node.send("POST", "/failsafe", None).await.said(), (403, "Access is denied"));
+    assert_eq!(node.send("POST", "/reload", None).await.status_and_body(), (403, "Access is denied"));
+    assert_eq!(node.send("POST", "/failsafe", None).await.status_and_body(), (403, "Access is denied"));
     assert_eq!(node.get("/patroni").await.status, 200);
     node.server.reload(&RestApiSettings { allowlist: vec!["127.0.0.0/8".to_owned()], ..listed }).await.unwrap();
     assert_eq!(node.send("POST", "/reload", None).await.status, 202);
@@ -201,7 +201,7 @@ async fn allowlist_denies_changes_from_unlisted_addresses() {
 #[tokio::test]
 async fn published_member_address_may_send_changes() {
     let node = Node::with(&RestApiSettings { allowlist_include_members: true, ..settings() }).await;
-    assert_eq!(node.send("POST", "/reload", None).await.said(), (403, "Access is denied"));
+    assert_eq!(node.send("POST", "/reload", None).await.status_and_body(), (403, "Access is denied"));
     assert_eq!(node.send("POST", "/failsafe", None).await.status, 502);
     let member = node.publish("127.0.0.1").await;
     node.cycle().await;
@@ -252,13 +252,13 @@ async fn incomplete_request_times_out_and_disconnects() {
         let mut stream = TcpStream::connect(node.address).await.unwrap();
         stream.write_all(partial.as_bytes()).await.unwrap();
         let mut response = String::new();
-        tokio::time::timeout(PATIENCE, stream.read_to_string(&mut response)).await.expect("the server disconnects").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_string(&mut response)).await.expect("the server disconnects").unwrap();
         response
     });
     let [silent, head, body]: [String; 3] = futures::future::join_all(waits).await.try_into().unwrap();
     assert_eq!((silent.as_str(), head.as_str()), ("", ""));
     assert!(body.starts_with("HTTP/1.1 408 "), "{body}");
-    assert_eq!(node.heard(), Vec::<String>::new());
+    assert_eq!(node.take_commands(), Vec::<String>::new());
 }
 
 /// Must hold: R1-5
@@ -268,7 +268,7 @@ async fn connection_limit_evicts_longest_idle_connection() {
     let mut oldest = TcpStream::connect(node.address).await.unwrap();
     assert_eq!(node.get("/patroni").await.status, 200);
     let mut open = Vec::new();
-    for _ in 0..crate::rest::room::MAX_CONNECTIONS + 50 {
+    for _ in 0..crate::rest::connection_limit::MAX_CONNECTIONS + 50 {
         open.push(TcpStream::connect(node.address).await.unwrap());
     }
     assert_eq!(node.get("/patroni").await.status, 200);
@@ -343,7 +343,7 @@ async fn request_timeout_ends_only_requests_past_their_limit() {
     const HEAD: &str = "GET /liveness HTTP/1.0\r\n";
     const BODY: &str = "POST /restart HTTP/1.0\r\nContent-Length: 2\r\n\r\n{";
     let node = Node::start().await;
-    node.server.reload_with(&settings(), RestTimeouts { handshake: PATIENCE, request: PATIENCE }).await.unwrap();
+    node.server.reload_with(&settings(), RestTimeouts { handshake: TEST_TIMEOUT, request: TEST_TIMEOUT }).await.unwrap();
     let mut slow = Vec::new();
     for (partial, rest) in [(HEAD, "\r\n"), (BODY, "}")] {
         let mut stream = TcpStream::connect(node.address).await.unwrap();
@@ -352,7 +352,7 @@ async fn request_timeout_ends_only_requests_past_their_limit() {
     }
     assert_eq!(node.get("/liveness").await.status, 200);
 
-    node.server.reload_with(&settings(), RestTimeouts { handshake: PATIENCE, request: Duration::from_secs(1) }).await.unwrap();
+    node.server.reload_with(&settings(), RestTimeouts { handshake: TEST_TIMEOUT, request: Duration::from_secs(1) }).await.unwrap();
     let (head, body) = tokio::join!(node.raw(HEAD), node.raw(BODY));
     assert!(head.is_empty() && body.starts_with("HTTP/1.0 408 "), "{head:?}, {body:?}");
 

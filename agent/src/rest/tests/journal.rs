@@ -4,7 +4,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::config::{BasicAuth, RestApiSettings};
-use crate::rest::testing::{Node, PATIENCE, settings};
+use crate::rest::testing::{Node, TEST_TIMEOUT, settings};
 use ha_engine::settings::Secret;
 
 /// Must hold: GET /journal
@@ -42,7 +42,7 @@ async fn rejected_requests_are_recorded_in_the_journal() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, recorded).await.expect("both rejections are recorded");
+    tokio::time::timeout(TEST_TIMEOUT, recorded).await.expect("both rejections are recorded");
     let notes = node.script.lock().unwrap().notes.clone();
     assert_eq!(
         notes,

@@ -9,7 +9,7 @@ use crate::rest::testing::{Node, settings};
 #[tokio::test]
 async fn agent_without_raft_node_returns_404() {
     let node = Node::start().await;
-    assert_eq!(node.get("/raft").await.said(), (404, "this agent is not a node of the embedded store (raft)"));
+    assert_eq!(node.get("/raft").await.status_and_body(), (404, "this agent is not a node of the embedded store (raft)"));
     assert!(!node.get("/metrics").await.body.contains("quorate_raft"));
 }
 

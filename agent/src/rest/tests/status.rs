@@ -16,9 +16,9 @@ use ha_engine::decide::observation::{DataDir, Monitor, Postmaster, ServerObserva
 use ha_engine::decide::restart::ScheduledRestart;
 use serde_json::{Value, json};
 
-use crate::rest::cache::STATUS_LIMIT;
+use crate::rest::cache::STATUS_TIMEOUT;
 use crate::rest::routes::ACTIONS;
-use crate::rest::testing::postgres::{orphan, primary, standby};
+use crate::rest::testing::postgres::{disconnected_standby, primary, standby};
 use crate::rest::testing::{Node, deadline};
 use crate::telemetry::LogHandle;
 
@@ -79,7 +79,7 @@ async fn health_check_body_is_the_status_whatever_the_code() {
 async fn primary_check_passes_only_while_lease_is_valid() {
     let node = Node::start().await;
     node.postgres.change(|local| local.role = Role::Primary);
-    node.postgres.say(Some(primary(2000)));
+    node.postgres.set_status(Some(primary(2000)));
     node.set_leader_in_view();
     assert_eq!(node.code("/primary").await, 503);
     node.lead();
@@ -100,7 +100,7 @@ async fn paused_primary_passes_primary_check_without_store() {
     let node = Node::start().await;
     node.configure(&json!({"pause": true}));
     node.postgres.change(|local| local.role = Role::Primary);
-    node.postgres.say(Some(primary(2000)));
+    node.postgres.set_status(Some(primary(2000)));
     node.set_leader_in_view();
     assert_eq!(node.code("/primary").await, 503);
     node.clock.advance(Duration::from_secs(30));
@@ -118,10 +118,10 @@ async fn restart_as_standby_invalidates_cached_primary_report() {
     node.configure(&json!({"pause": true}));
     node.change(|snapshot| snapshot.view = None);
     node.postgres.change(|local| local.role = Role::Primary);
-    node.postgres.say(Some(primary(2000)));
+    node.postgres.set_status(Some(primary(2000)));
     assert_eq!(node.code("/primary").await, 200);
 
-    node.postgres.say(None);
+    node.postgres.set_status(None);
     node.postgres.change(|local| (local.state, local.role) = (ServerState::Starting, Role::Replica));
     for method in ["OPTIONS", "GET"] {
         assert_eq!(node.send(method, "/primary", None).await.status, 503);
@@ -132,7 +132,7 @@ async fn restart_as_standby_invalidates_cached_primary_report() {
 async fn promoted_standby_fails_replica_check_immediately() {
     let node = Node::start().await;
     assert_eq!(node.code("/replica").await, 200);
-    node.postgres.say(Some(primary(2000)));
+    node.postgres.set_status(Some(primary(2000)));
     node.postgres.change(|local| local.role = Role::Primary);
     assert_eq!(node.code("/replica").await, 503);
 }
@@ -167,7 +167,7 @@ async fn one_query_per_second_serves_all_health_checks() {
         node.get("/replica").await;
     }
     assert_eq!(node.postgres.queries(), 1);
-    node.postgres.say(Some(standby(3000)));
+    node.postgres.set_status(Some(standby(3000)));
     node.clock.advance(Duration::from_millis(999));
     assert_eq!(node.get("/replica").await.json()["xlog"]["replayed_location"], 1000);
     node.clock.advance(Duration::from_millis(1));
@@ -179,7 +179,7 @@ async fn one_query_per_second_serves_all_health_checks() {
 async fn status_request_returns_freshly_read_positions() {
     let node = Node::start().await;
     assert_eq!(node.get("/patroni").await.json()["xlog"]["received_location"], 1000);
-    node.postgres.say(Some(standby(1001)));
+    node.postgres.set_status(Some(standby(1001)));
     assert_eq!(node.get("/patroni").await.json()["xlog"]["received_location"], 1001);
 }
 
@@ -189,16 +189,16 @@ async fn status_request_returns_freshly_read_positions() {
 #[tokio::test]
 async fn restarted_standby_withholds_position_until_wal_is_replayed() {
     let node = Node::start().await;
-    let mut server = orphan(1000);
+    let mut server = disconnected_standby(1000);
     let Monitor::Standby(standby) = &mut server.monitor else { panic!("the server is a standby") };
     standby.replays_own_log = true;
-    node.postgres.say(Some(server));
+    node.postgres.set_status(Some(server));
     for (mode, reported) in [("off", 1000), ("quorum", 0)] {
         node.configure(&json!({"synchronous_mode": mode}));
         let xlog = node.status().await["xlog"].clone();
         assert_eq!((&xlog["received_location"], &xlog["replayed_location"]), (&json!(reported), &json!(reported)), "{mode}");
     }
-    node.postgres.say(Some(orphan(1000)));
+    node.postgres.set_status(Some(disconnected_standby(1000)));
     assert_eq!(node.status().await["xlog"]["replayed_location"], 1000);
     node.change(|snapshot| snapshot.sync_applies = false);
     assert_eq!(node.status().await["xlog"]["replayed_location"], 0, "a standby that has lost acknowledged WAL reports no position");
@@ -208,7 +208,7 @@ async fn restarted_standby_withholds_position_until_wal_is_replayed() {
 async fn concurrent_status_requests_share_a_query() {
     let node = Node::start().await;
     // Make the query slow enough that all requests arrive while it runs.
-    node.postgres.answer_after(Duration::from_millis(200));
+    node.postgres.set_query_duration(Duration::from_millis(200));
     let responses = join_all((0..50).map(|_| node.get("/patroni"))).await;
     assert!(responses.iter().all(|response| response.json()["xlog"]["received_location"] == 1000));
     assert!(node.postgres.queries() < 25, "{}", node.postgres.queries());
@@ -220,7 +220,7 @@ async fn non_streaming_standby_queries_its_timeline_for_status() {
     node.set_leader_in_view();
     assert_eq!(node.get("/patroni").await.json()["timeline"], 2);
     assert_eq!(node.postgres.timeline_queries(), 0);
-    node.postgres.say(Some(orphan(1000)));
+    node.postgres.set_status(Some(disconnected_standby(1000)));
     for queries in 1..3 {
         let status = node.get("/patroni").await.json();
         assert_eq!((&status["timeline"], &status["xlog"]["received_location"]), (&json!(3), &json!(1000)));
@@ -239,10 +239,10 @@ async fn non_streaming_standby_queries_its_timeline_for_status() {
 #[tokio::test]
 async fn status_request_retries_a_failed_query() {
     let node = Node::start().await;
-    node.postgres.say(None);
+    node.postgres.set_status(None);
     let later = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        node.postgres.say(Some(standby(1000)));
+        node.postgres.set_status(Some(standby(1000)));
     };
     let (response, ()) = tokio::join!(node.get("/patroni"), later);
     assert_eq!(response.json()["xlog"]["received_location"], 1000);
@@ -255,7 +255,7 @@ async fn status_request_responds_in_time_when_server_hangs() {
     let started = tokio::time::Instant::now();
     let responses = join_all((0..5).map(|_| node.get("/patroni"))).await;
     // Peers time out after two seconds. A busy machine may add some delay, but less than serving the requests sequentially would.
-    assert!(STATUS_LIMIT < Duration::from_secs(2) && started.elapsed() < STATUS_LIMIT * 2, "{:?}", started.elapsed());
+    assert!(STATUS_TIMEOUT < Duration::from_secs(2) && started.elapsed() < STATUS_TIMEOUT * 2, "{:?}", started.elapsed());
     assert!(responses.iter().all(|response| response.json()["state"] == "unknown"));
 }
 
@@ -268,7 +268,7 @@ async fn lag_is_measured_from_last_loaded_leader_position() {
         let view = Arc::make_mut(snapshot.view.as_mut().unwrap());
         view.status = Status { last_lsn: Lsn(12 << 20), ..Status::default() };
     });
-    node.postgres.say(Some(standby(1 << 20)));
+    node.postgres.set_status(Some(standby(1 << 20)));
     assert_eq!(node.code("/replica?lag=10MB").await, 503);
     assert_eq!(node.code("/replica?lag=11MB").await, 200);
     assert_eq!(node.code("/replica?lag=1M").await, 200);
@@ -314,7 +314,7 @@ async fn primary_status_includes_optional_fields() {
         let change = PendingRestart { old_value: "100".to_owned(), new_value: "200".to_owned() };
         local.pending_restart = BTreeMap::from([("max_connections".to_owned(), change)]);
     });
-    node.postgres.say(Some(primary(67_171_424)));
+    node.postgres.set_status(Some(primary(67_171_424)));
     node.configure(&json!({"pause": true}));
     let server = ServerObservation {
         state: ServerState::Running,
@@ -364,7 +364,7 @@ async fn status_reports_promotion_after_failed_stop() {
     node.postgres.change(|local| (local.state, local.role) = (ServerState::StopFailed, Role::Promoted));
     assert_eq!(reported().await, Some((true, Some(json!(true)))));
     assert_eq!(node.code("/replica").await, 503);
-    node.postgres.say(Some(primary(2000)));
+    node.postgres.set_status(Some(primary(2000)));
     node.postgres.change(|local| local.role = Role::Primary);
     assert_eq!(reported().await, Some((false, None)));
     assert_eq!(node.code("/primary").await, 503);
@@ -410,7 +410,7 @@ async fn standby_cluster_status_uses_the_local_role() {
 #[tokio::test]
 async fn liveness_fails_when_ha_loop_is_overdue() {
     let node = Node::start().await;
-    assert_eq!(node.get("/liveness").await.said(), (200, ""));
+    assert_eq!(node.get("/liveness").await.status_and_body(), (200, ""));
     node.clock.advance(Duration::from_secs(41));
     assert_eq!(node.code("/liveness").await, 200);
     node.postgres.change(|local| local.role = Role::Primary);
@@ -424,7 +424,7 @@ async fn liveness_fails_when_ha_loop_is_overdue() {
 async fn readiness_fails_when_replica_lags() {
     let node = Node::start().await;
     node.set_leader_in_view();
-    assert_eq!(node.get("/readiness").await.said(), (200, ""));
+    assert_eq!(node.get("/readiness").await.status_and_body(), (200, ""));
     node.change(|snapshot| {
         Arc::make_mut(snapshot.view.as_mut().unwrap()).status = Status { last_lsn: Lsn(3 << 20), ..Status::default() };
     });
@@ -439,7 +439,7 @@ async fn readiness_fails_when_replica_lags() {
 async fn status_reports_log_backlog_and_lost_records() {
     let node = Node::start().await;
     assert_eq!(node.get("/patroni").await.json().get("logger_queue_size"), None);
-    node.server.show_log_queue(LogHandle::of_a_stuck_log(3, 7));
+    node.server.show_log_queue(LogHandle::stuck(3, 7));
     let status = node.get("/patroni").await.json();
     assert_eq!((&status["logger_queue_size"], &status["logger_records_lost"]), (&json!(3), &json!(7)));
 }
@@ -533,7 +533,7 @@ async fn failsafe_get_returns_last_loaded_members() {
     node.change(|snapshot| snapshot.failsafe.map = Some(json!([1])));
     assert_eq!(node.code("/failsafe").await, 502);
     node.change(|snapshot| (snapshot.failsafe.map, snapshot.dcs_last_seen) = (None, 0));
-    assert_eq!(node.get("/failsafe").await.said(), (200, "{}"));
+    assert_eq!(node.get("/failsafe").await.status_and_body(), (200, "{}"));
 }
 
 /// Must hold: POST /failsafe
@@ -550,7 +550,7 @@ async fn failsafe_request_is_acknowledged_as_in_patroni() {
     assert_eq!(is_active().await, None);
 
     node.postgres.change(|local| (local.state, local.role) = (ServerState::Running, Role::Primary));
-    assert_eq!(node.send("POST", "/failsafe", Some(CALL)).await.said(), (500, "Running as a leader"));
+    assert_eq!(node.send("POST", "/failsafe", Some(CALL)).await.status_and_body(), (500, "Running as a leader"));
     assert_eq!(is_active().await, None, "a rejected request does not activate failsafe mode");
 
     node.postgres.change(|local| (local.state, local.role) = (ServerState::Running, Role::Replica));
@@ -559,7 +559,7 @@ async fn failsafe_request_is_acknowledged_as_in_patroni() {
     assert_eq!(is_active().await, None);
     assert!(node.raw(&format!("{head}: a\r\n\r\n{CALL}")).await.ends_with("Accepted"));
     let accepted = node.send("POST", "/failsafe", Some(CALL)).await;
-    assert_eq!((accepted.said(), accepted.header("lsn")), ((200, "Accepted"), None));
+    assert_eq!((accepted.status_and_body(), accepted.header("lsn")), ((200, "Accepted"), None));
     assert_eq!(is_active().await, Some(json!(true)));
     assert!(node.get("/metrics").await.body.contains("patroni_failsafe_mode_is_active{scope=\"batman\",name=\"a\"} 1"));
     node.change(|snapshot| snapshot.last_wal_lsn = Some(Lsn(67_109_120)));

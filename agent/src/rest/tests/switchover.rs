@@ -11,7 +11,7 @@ use ha_engine::decide::observation::{PeerAnswer, PeerStatus};
 use serde_json::json;
 
 use crate::config::RestTimeouts;
-use crate::rest::testing::{Node, PATIENCE, deadline, good_peer, settings};
+use crate::rest::testing::{Node, TEST_TIMEOUT, deadline, eligible_peer, settings};
 
 /// Starts a cluster in which `a` (this node) is the leader, and `b` and `c` are eligible candidates.
 async fn cluster() -> (Node, [Arc<KeyValueDcs>; 3]) {
@@ -19,7 +19,7 @@ async fn cluster() -> (Node, [Arc<KeyValueDcs>; 3]) {
     let members = [node.publish("a").await, node.publish("b").await, node.publish("c").await];
     assert!(matches!(members[0].attempt_to_acquire_leader(deadline()).await, Ok(Acquisition::Won(_))));
     for name in ["b", "c"] {
-        node.peers.answer(name, PeerAnswer::Status(good_peer()));
+        node.peers.set_response(name, PeerAnswer::Status(eligible_peer()));
     }
     (node, members)
 }
@@ -47,7 +47,7 @@ async fn wait_for_request(node: &Node) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, written).await.expect("the request is written");
+    tokio::time::timeout(TEST_TIMEOUT, written).await.expect("the request is written");
 }
 
 async fn post(node: &Node, target: &str, body: &str) -> (u16, String) {
@@ -71,7 +71,7 @@ async fn invalid_requests_are_rejected_without_writing_the_key() {
         assert_eq!(post(&node, target, body).await, (status, text.to_owned()), "{body}");
     }
     assert_eq!(node.load().await.failover, None);
-    let commands = node.heard();
+    let commands = node.take_commands();
     assert!(commands.iter().all(|command| command == "wake"), "the engine receives only wake-ups from store reads: {commands:?}");
 }
 
@@ -112,12 +112,12 @@ async fn switchover_without_other_members_is_rejected() {
 #[tokio::test]
 async fn switchover_and_failover_need_an_eligible_candidate() {
     let (node, _members) = cluster().await;
-    let tagged = PeerStatus { tags: Tags(json!({"nofailover": true}).as_object().unwrap().clone()), ..good_peer() };
-    node.peers.answer("b", PeerAnswer::Status(tagged));
-    node.peers.answer("c", PeerAnswer::Status(PeerStatus { watchdog_failed: true, ..good_peer() }));
+    let tagged = PeerStatus { tags: Tags(json!({"nofailover": true}).as_object().unwrap().clone()), ..eligible_peer() };
+    node.peers.set_response("b", PeerAnswer::Status(tagged));
+    node.peers.set_response("c", PeerAnswer::Status(PeerStatus { watchdog_failed: true, ..eligible_peer() }));
     let not_possible = |action: &str| (412, format!("{action} is not possible: no good candidates have been found"));
     assert_eq!(post(&node, "/switchover", r#"{"leader": "a"}"#).await, not_possible("switchover"));
-    node.peers.answer("b", PeerAnswer::Unreachable);
+    node.peers.set_response("b", PeerAnswer::Unreachable);
     assert_eq!(post(&node, "/failover", r#"{"candidate": "b"}"#).await, not_possible("failover"));
     assert_eq!(node.load().await.failover, None);
 }
@@ -128,12 +128,12 @@ async fn candidate_on_old_timeline_is_checked_by_member_key_tags() {
     node.dcs.set_history(&json!([[1, 800, "no recovery target specified"]]), deadline()).await.unwrap();
     let on = |timeline| {
         let tags = Tags(json!({"nofailover": true}).as_object().unwrap().clone());
-        PeerAnswer::Status(PeerStatus { tags, timeline: Some(Timeline(timeline)), ..good_peer() })
+        PeerAnswer::Status(PeerStatus { tags, timeline: Some(Timeline(timeline)), ..eligible_peer() })
     };
     let body = r#"{"leader": "a", "candidate": "b"}"#;
-    node.peers.answer("b", on(2));
+    node.peers.set_response("b", on(2));
     assert_eq!(post(&node, "/switchover", body).await.0, 412, "on the newest timeline, the reported nofailover tag applies");
-    node.peers.answer("b", on(1));
+    node.peers.set_response("b", on(1));
     let ((status, text), ()) = tokio::join!(post(&node, "/switchover", body), hand_over(&node, &a, &b));
     assert_eq!(status, 200, "{text}");
 }
@@ -146,7 +146,7 @@ async fn switchover_response_names_the_new_leader() {
     let ((status, text), ()) = tokio::join!(post(&node, "/switchover", body), hand_over(&node, &a, &b));
     assert_eq!((status, text.as_str()), (200, "Successfully switched over to \"b\""));
     // There can be several wake-ups: the waiting request wakes the loop for changes that the loop's own watch no longer sees.
-    let commands = node.heard();
+    let commands = node.take_commands();
     assert!(!commands.is_empty() && commands.iter().all(|command| command == "wake"), "{commands:?}");
 }
 
@@ -177,7 +177,7 @@ async fn dead_member_does_not_delay_switchover() {
     let _dead = node.publish("d").await;
     let ((status, _), ()) = tokio::join!(post(&node, "/switchover", r#"{"leader": "a"}"#), hand_over(&node, &a, &b));
     assert_eq!(status, 200);
-    assert!(!node.peers.waited_in_vain());
+    assert!(!node.peers.has_timed_out());
 }
 
 /// Must hold: R6-4, POST /failover
@@ -246,7 +246,7 @@ async fn leader_reports_failure_only_after_next_engine_cycle() {
         // One wake-up follows the write of the failover key, and another follows its removal.
         let mut wakes = 0;
         while wakes < 2 {
-            wakes += node.heard().len();
+            wakes += node.take_commands().len();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -286,13 +286,13 @@ async fn failed_failover_key_write_returns_503() {
 #[tokio::test]
 async fn switchover_can_be_scheduled_and_cancelled() {
     let (node, _members) = cluster().await;
-    assert_eq!(node.send("DELETE", "/switchover", None).await.said(), (404, "no switchover is scheduled"));
+    assert_eq!(node.send("DELETE", "/switchover", None).await.status_and_body(), (404, "no switchover is scheduled"));
     let body = r#"{"leader": "x", "candidate": "y", "scheduled_at": "2030-05-06 07:08 +02"}"#;
     assert_eq!(post(&node, "/switchover", body).await, (202, "Switchover scheduled".to_owned()));
     let scheduled = node.load().await.failover.unwrap().request;
     assert_eq!(scheduled.scheduled_at.unwrap().to_string(), "2030-05-06T07:08:00+02:00");
     assert_eq!((scheduled.leader.unwrap().as_str(), scheduled.candidate.unwrap().as_str()), ("x", "y"));
-    assert_eq!(node.send("DELETE", "/switchover", None).await.said(), (200, "scheduled switchover deleted"));
+    assert_eq!(node.send("DELETE", "/switchover", None).await.status_and_body(), (200, "scheduled switchover deleted"));
     assert_eq!(node.load().await.failover, None);
     assert_eq!(node.send("DELETE", "/switchover", None).await.status, 404);
 }

@@ -18,9 +18,9 @@ async fn each_restart_outcome_has_its_status_and_message() {
         (RestartAnswer::Failed, 503, "restart failed"),
     ] {
         node.script.lock().unwrap().restart = outcome;
-        assert_eq!(node.send("POST", "/restart", None).await.said(), (status, text));
+        assert_eq!(node.send("POST", "/restart", None).await.status_and_body(), (status, text));
     }
-    assert_eq!(node.heard().len(), 6);
+    assert_eq!(node.take_commands().len(), 6);
 }
 
 /// Must hold: POST /restart
@@ -29,13 +29,13 @@ async fn restart_conditions_reach_the_engine() {
     let node = Node::start().await;
     let body = r#"{"role": "replica", "postgres_version": "15.2", "timeout": "1min", "restart_pending": true}"#;
     assert_eq!(node.send("POST", "/restart", Some(body)).await.status, 200);
-    let commands = node.heard();
+    let commands = node.take_commands();
     for part in ["Some(\"replica\")", "Some(150002)", "Some(60s)", "restart_pending: true"] {
         assert!(commands[0].contains(part), "{part}: {commands:?}");
     }
     let bad = node.send("POST", "/restart", Some(r#"{"role": "boss"}"#)).await;
-    assert_eq!(bad.said(), (400, "PostgreSQL role should be either primary, standby_leader, or replica"));
-    assert_eq!(node.heard(), Vec::<String>::new());
+    assert_eq!(bad.status_and_body(), (400, "PostgreSQL role should be either primary, standby_leader, or replica"));
+    assert_eq!(node.take_commands(), Vec::<String>::new());
 }
 
 /// Must hold: R6-6, POST /restart, DELETE /restart
@@ -43,17 +43,17 @@ async fn restart_conditions_reach_the_engine() {
 async fn restart_can_be_scheduled_and_cancelled() {
     let node = Node::start().await;
     let body = r#"{"schedule": "2030-05-06 07:08+02", "role": "replica"}"#;
-    assert_eq!(node.send("POST", "/restart", Some(body)).await.said(), (202, "Restart scheduled"));
-    assert_eq!(node.heard(), ["restart at 2030-05-06T07:08:00+02:00 {\"role\":\"replica\"}"]);
+    assert_eq!(node.send("POST", "/restart", Some(body)).await.status_and_body(), (202, "Restart scheduled"));
+    assert_eq!(node.take_commands(), ["restart at 2030-05-06T07:08:00+02:00 {\"role\":\"replica\"}"]);
     node.script.lock().unwrap().schedule_accepted = false;
     let again = node.send("POST", "/restart", Some(body)).await;
-    assert_eq!(again.said(), (409, "Another restart is already scheduled"));
+    assert_eq!(again.status_and_body(), (409, "Another restart is already scheduled"));
     let past = node.send("POST", "/restart", Some(r#"{"schedule": "2029-01-01T00:00Z"}"#)).await;
-    assert_eq!(past.said(), (422, "Cannot schedule restart in the past"));
+    assert_eq!(past.status_and_body(), (422, "Cannot schedule restart in the past"));
 
-    assert_eq!(node.send("DELETE", "/restart", None).await.said(), (200, "scheduled restart deleted"));
+    assert_eq!(node.send("DELETE", "/restart", None).await.status_and_body(), (200, "scheduled restart deleted"));
     node.script.lock().unwrap().schedule_deleted = false;
-    assert_eq!(node.send("DELETE", "/restart", None).await.said(), (404, "no restarts are scheduled"));
+    assert_eq!(node.send("DELETE", "/restart", None).await.status_and_body(), (404, "no restarts are scheduled"));
 }
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn restart_cannot_be_scheduled_in_maintenance_mode() {
     node.dcs.set_config(config.as_object().unwrap(), None, deadline()).await.unwrap();
     for body in [r#"{"role": "boss", "schedule": "x"}"#, r#"{"schedule": null}"#] {
         let response = node.send("POST", "/restart", Some(body)).await;
-        assert_eq!(response.said(), (500, "Can't schedule restart in the paused state"));
+        assert_eq!(response.status_and_body(), (500, "Can't schedule restart in the paused state"));
     }
     assert_eq!(node.send("POST", "/restart", Some("{}")).await.status, 200);
 }
@@ -80,12 +80,12 @@ async fn reinitialize_passes_flags_and_reports_refusals() {
         (Some(r#"{"from-leader": "yes"}"#), "reinitialize force=false from_leader=true"),
         (Some(r#"{"force": "maybe", "from_leader": null}"#), "reinitialize force=false from_leader=false"),
     ] {
-        assert_eq!(node.send("POST", "/reinitialize", body).await.said(), (200, "reinitialize started"));
-        assert_eq!(node.heard(), [command]);
+        assert_eq!(node.send("POST", "/reinitialize", body).await.status_and_body(), (200, "reinitialize started"));
+        assert_eq!(node.take_commands(), [command]);
     }
     for refusal in ["Cluster has no leader, can not reinitialize", "restart already in progress"] {
         node.script.lock().unwrap().reinitialize_refusal = Some(refusal.to_owned());
-        assert_eq!(node.send("POST", "/reinitialize", None).await.said(), (503, refusal));
+        assert_eq!(node.send("POST", "/reinitialize", None).await.status_and_body(), (503, refusal));
     }
 }
 
@@ -93,7 +93,7 @@ async fn reinitialize_passes_flags_and_reports_refusals() {
 #[tokio::test]
 async fn reload_is_scheduled_and_sigterm_is_only_acknowledged() {
     let node = Node::start().await;
-    assert_eq!(node.send("POST", "/reload", None).await.said(), (202, "reload scheduled"));
-    assert_eq!(node.send("POST", "/sigterm", None).await.said(), (202, "shutdown scheduled"));
-    assert_eq!(node.heard(), ["reload"]);
+    assert_eq!(node.send("POST", "/reload", None).await.status_and_body(), (202, "reload scheduled"));
+    assert_eq!(node.send("POST", "/sigterm", None).await.status_and_body(), (202, "shutdown scheduled"));
+    assert_eq!(node.take_commands(), ["reload"]);
 }

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use crate::client::http::HttpClientSettings;
 use crate::config::{CtlSettings, RestApiSettings, RestTimeouts, RestTls, VerifyClient};
 use crate::rest::connection::Acceptor;
-use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
+use crate::rest::testing::{Node, TEST_TIMEOUT, is_kept_waiting, settings};
 use crate::rest::tls;
 
 /// A self-signed certificate that serves as CA, server and client certificate, and its key.
@@ -152,12 +152,12 @@ async fn watcher_skips_partial_certificate_and_loads_renewed_one() {
     let directory = TempDir::new().unwrap();
     let files = self_signed_files(&directory, "node");
     let settings = https(&files, &files.cert, VerifyClient::None);
-    let mut watched = tls::Watched::new(&settings).await.unwrap();
+    let mut watched = tls::WatchedFiles::new(&settings).await.unwrap();
     let acceptor = Acceptor::new(tls::config(&settings).await.unwrap(), RestTimeouts::default());
     let first = acceptor.tls().unwrap();
     let whole = std::fs::read(&files.cert).unwrap();
     std::fs::write(&files.cert, &whole[..whole.len() / 2]).unwrap();
-    assert!(watched.look(&acceptor).await, "the files have changed");
+    assert!(watched.reload_if_changed(&acceptor).await, "the files have changed");
     assert!(Arc::ptr_eq(&first, &acceptor.tls().unwrap()));
     let watch = tls::watch(Some(watched), acceptor.clone(), Duration::from_millis(20)).unwrap();
     self_signed_files(&directory, "node");
@@ -166,7 +166,7 @@ async fn watcher_skips_partial_certificate_and_loads_renewed_one() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, renewed).await.expect("the new certificate is served");
+    tokio::time::timeout(TEST_TIMEOUT, renewed).await.expect("the new certificate is served");
     watch.abort();
 }
 
@@ -209,7 +209,7 @@ async fn silent_clients_do_not_block_other_handshakes() {
     assert!(silent.iter().all(is_kept_waiting), "the request was served before any silent client timed out");
     // The server closes the silent connections after the handshake timeout.
     let mut response = Vec::new();
-    let closed = tokio::time::timeout(PATIENCE, silent[0].read_to_end(&mut response)).await;
+    let closed = tokio::time::timeout(TEST_TIMEOUT, silent[0].read_to_end(&mut response)).await;
     assert!(closed.is_ok() && response.is_empty());
 }
 
@@ -219,12 +219,12 @@ async fn handshake_timeout_closes_only_connections_past_their_limit() {
     let files = self_signed_files(&directory, "node");
     let settings = https(&files, &files.cert, VerifyClient::None);
     let node = Node::with(&settings).await;
-    node.server.reload_with(&settings, RestTimeouts { handshake: PATIENCE, request: PATIENCE }).await.unwrap();
+    node.server.reload_with(&settings, RestTimeouts { handshake: TEST_TIMEOUT, request: TEST_TIMEOUT }).await.unwrap();
     let earlier = TcpStream::connect(node.address).await.unwrap();
     assert_eq!(node.https(&client(&files.cert, None), "GET", "/liveness").await.unwrap().0, 200);
 
-    node.server.reload_with(&settings, RestTimeouts { handshake: Duration::from_secs(1), request: PATIENCE }).await.unwrap();
+    node.server.reload_with(&settings, RestTimeouts { handshake: Duration::from_secs(1), request: TEST_TIMEOUT }).await.unwrap();
     let mut silent = TcpStream::connect(node.address).await.unwrap();
-    tokio::time::timeout(PATIENCE, silent.read_to_end(&mut Vec::new())).await.expect("the server closes").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, silent.read_to_end(&mut Vec::new())).await.expect("the server closes").unwrap();
     assert!(is_kept_waiting(&earlier), "the earlier connection keeps the timeout that it started with");
 }

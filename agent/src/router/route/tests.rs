@@ -23,12 +23,12 @@ fn view(leader: Option<&str>, primary: &str) -> ClusterView {
     }
 }
 
-fn reports(a: Heard, b: Heard) -> Reports {
+fn reports(a: AgentStatus, b: AgentStatus) -> Reports {
     [("a".into(), a), ("b".into(), b)].into()
 }
 
-const SERVING: Heard = Heard::Report { serving: true, readable: None, hung: false, hold: None };
-const STANDBY: Heard = Heard::Report { serving: false, readable: None, hung: false, hold: None };
+const SERVING: AgentStatus = AgentStatus::Report { serving: true, readable: None, hung: false, hold: None };
+const STANDBY: AgentStatus = AgentStatus::Report { serving: false, readable: None, hung: false, hold: None };
 
 fn summary(routing: &Routing) -> (&str, bool) {
     (routing.route.as_ref().map_or("", |route| &route.primary.hosts), routing.hold.is_some())
@@ -37,8 +37,12 @@ fn summary(routing: &Routing) -> (&str, bool) {
 #[test]
 fn hold_ends_when_primary_accepts_writes_or_lease_expires() {
     let now = Instant::now();
-    let requesting =
-        |serving| Heard::Report { serving, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
+    let requesting = |serving| AgentStatus::Report {
+        serving,
+        readable: None,
+        hung: false,
+        hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }),
+    };
     let held = Routing::default().next(&view(Some("a"), "a"), &reports(requesting(true), STANDBY), None, now);
     assert_eq!(summary(&held), ("a", true));
     for (case, leader, a, b, later, expected) in [
@@ -50,8 +54,8 @@ fn hold_ends_when_primary_accepts_writes_or_lease_expires() {
         ("b serves without the lock", None, STANDBY, SERVING, 0, ("a", true)),
         ("a has restarted", Some("a"), SERVING, STANDBY, 0, ("a", false)),
         ("a is still starting", Some("a"), STANDBY, STANDBY, 0, ("a", true)),
-        ("the agent of a is gone", Some("a"), Heard::Nothing, STANDBY, 29, ("a", true)),
-        ("the agent of a is gone, and the lease has expired", Some("a"), Heard::Nothing, STANDBY, 30, ("a", false)),
+        ("the agent of a is gone", Some("a"), AgentStatus::NoReport, STANDBY, 29, ("a", true)),
+        ("the agent of a is gone, and the lease has expired", Some("a"), AgentStatus::NoReport, STANDBY, 30, ("a", false)),
         ("an expired request", Some("a"), requesting(true), STANDBY, 30, ("a", false)),
     ] {
         let next = held.next(&view(leader, "a"), &reports(a, b), None, now + Duration::from_secs(later));
@@ -62,8 +66,12 @@ fn hold_ends_when_primary_accepts_writes_or_lease_expires() {
 #[test]
 fn only_leader_can_request_hold() {
     let now = Instant::now();
-    let requesting =
-        Heard::Report { serving: true, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
+    let requesting = AgentStatus::Report {
+        serving: true,
+        readable: None,
+        hung: false,
+        hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }),
+    };
     assert_eq!(summary(&Routing::default().next(&view(Some("a"), "a"), &reports(SERVING, requesting), None, now)), ("a", false));
 }
 
@@ -71,10 +79,14 @@ fn only_leader_can_request_hold() {
 fn inherited_pause_ends_unless_leader_still_requests_hold() {
     let now = Instant::now();
     let (start, view) = (Routing::at_start(true, now), view(Some("a"), "a"));
-    let requesting =
-        Heard::Report { serving: false, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
+    let requesting = AgentStatus::Report {
+        serving: false,
+        readable: None,
+        hung: false,
+        hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }),
+    };
     assert_eq!(summary(&start.next(&view, &reports(SERVING, STANDBY), None, now)), ("a", false));
-    assert_eq!(summary(&start.next(&view, &reports(Heard::NotYet, STANDBY), None, now)), ("", true));
+    assert_eq!(summary(&start.next(&view, &reports(AgentStatus::Pending, STANDBY), None, now)), ("", true));
     assert_eq!(summary(&start.next(&view, &reports(requesting, STANDBY), None, now + INHERITED_HOLD)), ("", true));
     assert_eq!(
         summary(&start.next(&ClusterView::default(), &Reports::new(), None, now + INHERITED_HOLD)),
@@ -89,12 +101,12 @@ fn route_moves_only_to_leader_that_runs_primary() {
     let routed = Routing::default().next(&view(Some("a"), "a"), &Reports::new(), None, now);
     assert_eq!(routed.route.as_ref().unwrap().replicas.to_string(), "host=b,c port=5432");
     for (case, view, b, expected) in [
-        ("Patroni is promoting", view(Some("b"), "a"), Heard::Nothing, "a"),
-        ("Patroni has promoted", view(Some("b"), "b"), Heard::Nothing, "b"),
+        ("Patroni is promoting", view(Some("b"), "a"), AgentStatus::NoReport, "a"),
+        ("Patroni has promoted", view(Some("b"), "b"), AgentStatus::NoReport, "b"),
         ("a restored store names a standby", view(Some("b"), "b"), STANDBY, "a"),
         ("a wiped store", ClusterView::default(), SERVING, "a"),
     ] {
-        assert_eq!(summary(&routed.next(&view, &reports(Heard::Nothing, b), None, now)), (expected, false), "{case}");
+        assert_eq!(summary(&routed.next(&view, &reports(AgentStatus::NoReport, b), None, now)), (expected, false), "{case}");
     }
 }
 
@@ -116,20 +128,20 @@ fn reads_use_usable_replicas_or_fall_back_to_primary() {
 #[test]
 fn replica_is_unrouted_before_stop_and_until_healthy_again() {
     let (start, view) = (Instant::now(), view(Some("a"), "a"));
-    let report = |readable, hold| Heard::Report { serving: false, readable: Some(readable), hung: false, hold };
+    let report = |readable, hold| AgentStatus::Report { serving: false, readable: Some(readable), hung: false, hold };
     let mut routing = Routing::default();
     for (second, case, b, hosts, drains) in [
-        (0, "no report yet", Heard::NotYet, "", 0),
+        (0, "no report yet", AgentStatus::Pending, "", 0),
         (0, "b is usable", report(true, None), "b,c", 0),
-        (1, "the agent of b is being upgraded", Heard::Nothing, "b,c", 0),
-        (1, "the router is reloaded", Heard::NotYet, "b,c", 0),
+        (1, "the agent of b is being upgraded", AgentStatus::NoReport, "b,c", 0),
+        (1, "the router is reloaded", AgentStatus::Pending, "b,c", 0),
         (2, "b is about to stop", report(true, Some(Request { id: 1, drain_by: start, until: start + LEASE })), "c", 1),
-        (9, "the agent of b has exited, and its key is stale", Heard::Nothing, "c", 0),
+        (9, "the agent of b has exited, and its key is stale", AgentStatus::NoReport, "c", 0),
         (10, "b has restarted", report(true, None), "c", 0),
         (12, "b has stayed usable", report(true, None), "b,c", 0),
         (13, "b lags or hangs", report(false, None), "c", 0),
         (20, "b has recovered", report(true, None), "b,c", 0),
-        (21, "the machine of b is frozen", Heard::Silence, "c", 0),
+        (21, "the machine of b is frozen", AgentStatus::Unresponsive, "c", 0),
     ] {
         routing = routing.next(&view, &reports(SERVING, b), Some(Reads::default()), start + Duration::from_secs(second));
         let routed = routing.route.as_ref().map_or("", |route| &route.replicas.hosts);

@@ -33,7 +33,7 @@ fn with_state<T>(name: &str, host: &str, facts: &str, check: impl FnOnce(Wanted<
         ("marker", Pool { limit: entries.checksum + u32::from(has("changed")), ..Pool::default() }),
     ];
     let servers = [("busy", server("app", host, false)), ("stranded", server("app", "old", true)), ("dirty", server("app", host, true))];
-    let probes = [("silent", Liveness::Silent), ("stopped", Liveness::Stopped), ("accepting", Liveness::Accepting)];
+    let probes = [("silent", Liveness::Unresponsive), ("stopped", Liveness::Stopped), ("accepting", Liveness::Accepting)];
     let foreign = server("foreign", "old", true);
     let seen = Observed {
         pools: pools.into_iter().map(|(name, pool)| (name.to_owned(), pool)).collect(),

@@ -22,7 +22,7 @@ pub(crate) fn complete(c: &mut Cycle<'_>, line: &str) {
 }
 
 /// Adds the facts that every record has: the lock holder and this node's role, position and timeline.
-pub(crate) fn with_surroundings(c: &Cycle<'_>, record: Record) -> Record {
+pub(crate) fn with_common_facts(c: &Cycle<'_>, record: Record) -> Record {
     let monitor = &c.obs.server.monitor;
     let timeline = match monitor {
         Monitor::Primary(primary) => Some(primary.timeline),

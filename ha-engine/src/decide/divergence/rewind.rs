@@ -73,7 +73,7 @@ fn leader_used_local_timeline_id(facts: &DivergenceFacts) -> bool {
 }
 
 /// Returns the divergence point, if it can be determined.
-pub(crate) fn parted_at(facts: &DivergenceFacts) -> Option<Lsn> {
+pub(crate) fn divergence_point(facts: &DivergenceFacts) -> Option<Lsn> {
     let history = facts.leader_history.as_deref().unwrap_or_default();
     let switch = match facts.namesake {
         Some(_) if leader_used_local_timeline_id(facts) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
@@ -83,9 +83,9 @@ pub(crate) fn parted_at(facts: &DivergenceFacts) -> Option<Lsn> {
 }
 
 /// Returns the number of WAL bytes between the divergence point and the last known local position.
-pub(crate) fn thrown_away(facts: &DivergenceFacts) -> Option<u64> {
+pub(crate) fn discarded_bytes(facts: &DivergenceFacts) -> Option<u64> {
     let end = facts.checkpoint_end.unwrap_or(facts.local_lsn).max(facts.local_lsn);
-    Some(end.saturating_sub(parted_at(facts)?))
+    Some(end.saturating_sub(divergence_point(facts)?))
 }
 
 fn with_facts(record: Record, facts: &DivergenceFacts) -> Record {
@@ -93,8 +93,8 @@ fn with_facts(record: Record, facts: &DivergenceFacts) -> Record {
         .fact("my_timeline", facts.local_timeline)
         .fact("my_position", facts.local_lsn)
         .fact("leader_timeline", facts.leader_timeline)
-        .fact_if("histories_parted_at", parted_at(facts))
-        .fact_if("bytes_not_in_the_leaders_history", thrown_away(facts))
+        .fact_if("histories_parted_at", divergence_point(facts))
+        .fact_if("bytes_not_in_the_leaders_history", discarded_bytes(facts))
 }
 
 /// Returns the server to compare with: another member that leads and reports the primary role, or a standby cluster's remote member.
@@ -144,7 +144,7 @@ fn complete_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
     match verdict {
         Verdict::Need => {
             c.state.repair.rewind = RewindState::Need;
-            let what = match thrown_away(facts) {
+            let what = match discarded_bytes(facts) {
                 Some(bytes) => {
                     format!("this node has diverged from {leader_name}: {bytes} bytes of its WAL are not in the leader's history")
                 }
@@ -179,7 +179,7 @@ const AWAITS_REINITIALIZATION: &str = "this node stays out until it is reinitial
 pub(crate) fn finish_interrupted(c: &mut Cycle<'_>) -> Outcome {
     c.reload(Reload::BeforeStarting)?;
     if c.state.repair.rewind == RewindState::Failed {
-        return Ok(stay_out(c));
+        return Ok(await_reinitialization(c));
     }
     if let Some(line) = rewind_or_reinitialize(c)? {
         return Ok(line);
@@ -188,7 +188,7 @@ pub(crate) fn finish_interrupted(c: &mut Cycle<'_>) -> Outcome {
         c.release_lock();
     }
     let line = "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized";
-    Ok(c.noted(Rule::RewindInterrupted, line))
+    Ok(c.note_status(Rule::RewindInterrupted, line))
 }
 
 /// Returns a status line if the cycle ends here with a rewind, a crash recovery before it, or a reinitialization.
@@ -209,9 +209,9 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
         // Change nothing in maintenance mode, and repeat the check afterwards.
         if c.paused() {
             c.state.repair.rewind = RewindState::Check;
-            return Ok(Some(c.noted(Rule::RewindFailed, AWAITS_REINITIALIZATION)));
+            return Ok(Some(c.note_status(Rule::RewindFailed, AWAITS_REINITIALIZATION)));
         }
-        let Some(line) = rebuild(c) else { return Ok(Some(stay_out(c))) };
+        let Some(line) = rebuild(c) else { return Ok(Some(await_reinitialization(c))) };
         // The task stops the server first, and may then postpone the base backup.
         c.state.repair.rewind = RewindState::Check;
         return Ok(Some(line));
@@ -229,7 +229,7 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
         if !checkpointed && !source.remote {
             let line = format!("Waiting for checkpoint on {} before rewind", source.name);
             c.watch_members = true;
-            return Ok(Some(c.noted(Rule::RewindWaits, line)));
+            return Ok(Some(c.note_status(Rule::RewindWaits, line)));
         }
         let refused = c.state.repair.refused_rewind.as_ref().filter(|refused| refused.source == source.name);
         let again_at = refused.map(|refused| refused.again_at);
@@ -242,14 +242,14 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
                 }
                 false => format!("pg_rewind from {name} has failed and changed nothing: retrying with backoff"),
             };
-            return Ok(Some(c.noted(Rule::RewindWaits, line)));
+            return Ok(Some(c.note_status(Rule::RewindWaits, line)));
         }
         if let Some(line) = wait_for_retry(c) {
             return Ok(Some(line));
         }
         let accounted_for = half_rewound || c.state.repair.wal_accounted_for.as_deref() == Some(source.name.as_str());
         let line = c.start(Task::Rewind { source, checkpointed, accounted_for });
-        return Ok(Some(c.noted(Rule::Rewind, line)));
+        return Ok(Some(c.note_status(Rule::Rewind, line)));
     }
     if let Some(line) = rebuild(c) {
         return Ok(Some(line));
@@ -278,11 +278,11 @@ fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
     if std::mem::replace(&mut c.state.repair.started_for_rewind, true) {
         return Some(single_user_recovery(c));
     }
-    let mut plan = upstream::plan_nobody();
+    let mut plan = upstream::plan_without_upstream();
     // With `latest`, PostgreSQL finds the leader's timeline in the archive and refuses to start.
     plan.overrides.push(("recovery_target_timeline".to_owned(), "current".to_owned()));
     let line = c.start(Task::Follow { name: "starting without an upstream before the rewind", plan });
-    Some(c.noted(Rule::StartStandby, line))
+    Some(c.note_status(Rule::StartStandby, line))
 }
 
 /// Keeps diverged data if the leader may have been elected after a store rollback. The server then runs as a standby without an upstream,
@@ -305,7 +305,7 @@ fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !rollback.keeps_wal {
         return Ok(None);
     }
-    let plan = upstream::plan_nobody();
+    let plan = upstream::plan_without_upstream();
     let diff = match c.obs.server.postmaster.is_running() {
         true => upstream::recovery_diff(c, &plan)?,
         false => RecoveryDiff::Restart,
@@ -335,18 +335,18 @@ fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
     }
     let task = Task::Reinitialize { reason: Rebuild::Diverged, source: upstream::clone_source(c), follow: upstream::plan(c) };
     let line = c.start(task);
-    Some(c.noted(Rule::Rebuild, line))
+    Some(c.note_status(Rule::Rebuild, line))
 }
 
 /// Returns the status line during the backoff after an unsuccessful repair.
 fn wait_for_retry(c: &mut Cycle<'_>) -> Option<String> {
-    let due = c.state.repair.retry.paused_until(c.now.moment)?;
+    let due = c.state.repair.retry.delayed_until(c.now.moment)?;
     c.wake_at(due);
-    Some(c.noted(Rule::RewindWaits, "the last attempt to repair this diverged node did not succeed: retrying with backoff"))
+    Some(c.note_status(Rule::RewindWaits, "the last attempt to repair this diverged node did not succeed: retrying with backoff"))
 }
 
 /// Stops a server that must be reinitialized, because the leader's WAL does not apply to its data.
-pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
+pub(crate) fn await_reinitialization(c: &mut Cycle<'_>) -> String {
     if c.obs.server.postmaster.is_running() {
         c.push(Command::StopImmediately);
     }
@@ -354,14 +354,14 @@ pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
     if c.lock_is_mine() {
         c.release_lock();
     }
-    c.noted(Rule::RewindFailed, AWAITS_REINITIALIZATION)
+    c.note_status(Rule::RewindFailed, AWAITS_REINITIALIZATION)
 }
 
 /// Starts crash recovery in single-user mode.
 pub(crate) fn single_user_recovery(c: &mut Cycle<'_>) -> String {
     c.state.server.crash_recovery_started = Some(c.now.moment);
     let line = c.start(Task::CrashRecovery);
-    c.noted(Rule::CrashRecovery, line)
+    c.note_status(Rule::CrashRecovery, line)
 }
 
 #[cfg(test)]
@@ -398,9 +398,9 @@ mod tests {
     fn timeline_id_collision_requires_reinitialization() {
         let collision = DivergenceFacts { namesake: Some(TimelineCollision::BeganOtherwise), ..facts(3, 999, true, 3) };
         assert_eq!(verdict(&collision), Verdict::Rebuild);
-        assert_eq!((parted_at(&collision), thrown_away(&collision)), (Some(Lsn(200)), Some(799)));
+        assert_eq!((divergence_point(&collision), discarded_bytes(&collision)), (Some(Lsn(200)), Some(799)));
         let ancestor = DivergenceFacts { local_timeline: Timeline(4), ..collision };
-        assert_eq!((verdict(&ancestor), parted_at(&ancestor)), (Verdict::Rebuild, None));
+        assert_eq!((verdict(&ancestor), divergence_point(&ancestor)), (Verdict::Rebuild, None));
     }
 
     /// Must hold: case 58

@@ -9,7 +9,7 @@ use dcs_core::model::{Member, MemberName, Role, Timeline};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::peers::target;
 use crate::decide::state::action::{Answer, Ask};
-use crate::decide::state::shared_timeline::Compared;
+use crate::decide::state::shared_timeline::ComparisonOutcome;
 use crate::types::observation::Monitor;
 use crate::types::server::FollowPlan;
 
@@ -42,7 +42,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
 }
 
 /// Whether the history of `leader` may contain a different timeline with the ID `own`.
-pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeline>) -> bool {
+pub(crate) fn may_have_id_collision(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeline>) -> bool {
     let shared = &c.state.timelines.shared;
     let streamed_together = own.is_some() && own == shared.timeline && shared.members.contains(leader);
     !shared.assumed && own != Some(Timeline(1)) && !streamed_together
@@ -59,7 +59,7 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
     if !streams_from(plan, &leader.name) {
         return Ok(shared.diverged_from.is_some());
     }
-    if shared.last_comparison == Compared::Unreachable || shared.diverged_from.as_deref() == Some(leader.name.as_str()) {
+    if shared.last_comparison == ComparisonOutcome::Unreachable || shared.diverged_from.as_deref() == Some(leader.name.as_str()) {
         return Ok(true);
     }
     // The leader's member key may be out of date.

@@ -7,7 +7,7 @@ use dcs_core::model::{Member, Role, ServerState};
 
 use super::{history, rollback};
 use crate::decide::cycle::Cycle;
-use crate::decide::limits::RACE_AGAIN;
+use crate::decide::limits::ELECTION_RETRY_INTERVAL;
 use crate::decide::peers::known_members;
 use crate::decide::state::member_key::has_stopped;
 use crate::decide::state::reason::Reason;
@@ -31,17 +31,17 @@ pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
     let mut delays = Vec::new();
     // Nodes on shared storage recover together, and one with more WAL may still report its failure.
     if let Some(recovered_at) = c.state.fitness.recovered_at
-        && c.now.moment < recovered_at + RACE_AGAIN * 2
+        && c.now.moment < recovered_at + ELECTION_RETRY_INTERVAL * 2
     {
         delays.push(Reason::JustRecovered);
     }
-    if c.state.fitness.health.replay_stalled && c.free_for() < RACE_AGAIN * 2 {
+    if c.state.fitness.health.replay_stalled && c.lock_free_for() < ELECTION_RETRY_INTERVAL * 2 {
         delays.push(Reason::ReplayStalled);
     }
     if !is_requested && awaits_primary(c) {
         delays.push(Reason::PrimaryBackoff);
     }
-    if rollback::former_lease_may_run(c) {
+    if rollback::former_lease_may_be_valid(c) {
         delays.push(Reason::FormerLease);
     }
     if awaits_members(c) {
@@ -56,7 +56,7 @@ pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
 /// In asynchronous mode, the last leader may have the only copy of its last commits. If this node provably lacks some, it waits briefly for
 /// that leader to start as a standby. It does not wait for a failed host, whose member key is missing or still shows a running server.
 fn awaits_last_leader(c: &Cycle<'_>) -> bool {
-    if c.free_for() >= LAST_LEADER_WAIT.min(c.cfg.ttl) || Electorate::of(&c.view, c.cfg).is_some() || c.cfg.standby_cluster.is_some() {
+    if c.lock_free_for() >= LAST_LEADER_WAIT.min(c.cfg.ttl) || Electorate::of(&c.view, c.cfg).is_some() || c.cfg.standby_cluster.is_some() {
         return false;
     }
     if c.obs.server.monitor.lsn().is_none_or(|own| own >= c.view.status.last_lsn) {
@@ -76,7 +76,7 @@ fn may_be_returning(member: &Member) -> bool {
 
 /// Applies `primary_race_backoff`: a primary that has lost only the store gets one `loop_wait`, and longer while it still sends WAL.
 fn awaits_primary(c: &Cycle<'_>) -> bool {
-    if c.cfg.standby_cluster.is_some() || c.free_for() >= c.cfg.primary_race_backoff() {
+    if c.cfg.standby_cluster.is_some() || c.lock_free_for() >= c.cfg.primary_race_backoff() {
         return false;
     }
     // A leader that has stopped and released the lock is not about to take it back.
@@ -86,7 +86,7 @@ fn awaits_primary(c: &Cycle<'_>) -> bool {
     let Some((_, advanced_at)) = c.state.replication.last_advance else {
         return false;
     };
-    if c.free_for() < c.cfg.loop_wait {
+    if c.lock_free_for() < c.cfg.loop_wait {
         return true;
     }
     let streams = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.is_streaming());

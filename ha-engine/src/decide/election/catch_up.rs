@@ -30,7 +30,7 @@ fn may_choose_upstream(c: &Cycle<'_>) -> bool {
 
 /// Returns `source` as an upstream, if this node may stream from it.
 pub(super) fn upstream_of(c: &Cycle<'_>, source: &Node, me: &Node) -> Option<Upstream> {
-    if !may_choose_upstream(c) || shared_timeline::is_in_doubt(c, &source.name, me.timeline) {
+    if !may_choose_upstream(c) || shared_timeline::may_have_id_collision(c, &source.name, me.timeline) {
         return None;
     }
     let last_known = c.state.last_locked_view().and_then(|view| view.member(&source.name));

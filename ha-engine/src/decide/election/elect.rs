@@ -179,7 +179,7 @@ impl<'a> Election<'a> {
         if !self.steps_down(node) || self.bar(other) != Some(Reason::LacksFinalWal) {
             return false;
         }
-        self.competes(other) && !other.is_forked() && other.counted() > node.counted()
+        self.competes(other) && !other.is_forked() && other.shared_position() > node.shared_position()
     }
 
     fn withholds_position(&self, _: &Node, other: &Node) -> bool {
@@ -188,14 +188,14 @@ impl<'a> Election<'a> {
 
     /// A fork that has just started reports its branch point only after its next cycle with the store, and may then turn out to be ahead.
     fn has_yet_to_find_branch_point(&self, node: &Node, other: &Node) -> bool {
-        if self.electorate.is_some() || other.counted().is_some() {
+        if self.electorate.is_some() || other.shared_position().is_some() {
             return false;
         }
         // A node on the leader's timeline waits only briefly, and only for an agent that has reported its fork itself.
         let lacks_last_timeline = node.timeline.is_some_and(|own| own < published(self.view));
         let is_manual = matches!(other.history, History::Forked(fork) if fork.is_manual);
         let waits = if lacks_last_timeline { self.awaits_catch_up || other.lacks_store } else { self.awaits_catch_up && is_manual };
-        waits && node.counted().is_some_and(|own| own < other.position) && self.is_rival(other)
+        waits && node.shared_position().is_some_and(|own| own < other.position) && self.is_rival(other)
     }
 
     /// Returns a member that is a primary or has WAL which `node` lacks, even if that member is not eligible.
@@ -362,7 +362,7 @@ impl<'a> Election<'a> {
     }
 
     /// Whether a better candidate would defer to `node` if it compared only LSNs, like Patroni, or timeline IDs, like Quorate 0.1.0.
-    pub(crate) fn misleads(&self, node: &Node) -> bool {
+    pub(crate) fn misleads_older_agents(&self, node: &Node) -> bool {
         self.find(node, Self::would_defer_wrongly).is_some()
     }
 

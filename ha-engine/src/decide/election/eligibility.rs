@@ -90,7 +90,7 @@ impl Election<'_> {
     }
 
     pub(crate) fn lag(&self, node: &Node) -> u64 {
-        self.last_lsn.saturating_sub(node.counted().unwrap_or(node.position))
+        self.last_lsn.saturating_sub(node.shared_position().unwrap_or(node.position))
     }
 
     /// Whether `node` has the last WAL of the leader of a switchover.
@@ -155,6 +155,6 @@ impl Election<'_> {
     }
 
     pub(super) fn is_outside_failsafe(&self, node: &Node) -> bool {
-        self.failsafe && failsafe::keeps_out(self.view, &node.name)
+        self.failsafe && failsafe::excludes(self.view, &node.name)
     }
 }

@@ -52,7 +52,7 @@ impl Node {
     }
 
     /// Returns the position up to which the node has the leader's WAL. `None` for a fork whose branch point is unknown.
-    pub(crate) fn counted(&self) -> Option<Lsn> {
+    pub(crate) fn shared_position(&self) -> Option<Lsn> {
         match self.history {
             History::Shared { upto } => Some(upto),
             History::Forked(fork) => fork.at,

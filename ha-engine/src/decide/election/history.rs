@@ -211,7 +211,7 @@ pub(crate) fn published_by(c: &Cycle<'_>, leader: &MemberName) -> Option<Timelin
 
 /// Returns the leader's timeline, if its member key shows a primary. Right after a promotion, the key can combine the new role with the
 /// standby's positions and timeline.
-pub(crate) fn primarys_timeline(view: &ClusterView) -> Option<Timeline> {
+pub(crate) fn published_primary_timeline(view: &ClusterView) -> Option<Timeline> {
     view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary) && leader.record.replay_lsn.is_none())?.record.timeline
 }
 
@@ -253,7 +253,7 @@ pub(crate) fn of_cluster(c: &Cycle<'_>) -> Option<Timeline> {
     if c.cfg.standby_cluster.is_some() {
         return if c.lock_is_mine() { None } else { c.state.timelines.leader };
     }
-    if let Some(timeline) = primarys_timeline(&c.view) {
+    if let Some(timeline) = published_primary_timeline(&c.view) {
         return Some(timeline);
     }
     if c.view.status.last_lsn.is_zero() { None } else { Some(published(&c.view)) }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{history, incumbent, race, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
-use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::limits::PREPARE_RETRY_INTERVAL;
 use crate::decide::peers::{self, target};
 use crate::decide::state::action::DemoteKind;
 use crate::decide::state::reason::Reason;
@@ -24,7 +24,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     // A primary whose lease expires in maintenance mode is not fenced, and that mode may have ended since. Another node may have led.
     if was_revived && c.is_primary() && !incumbent::is_current(c)? {
         c.demote(DemoteKind::Immediate);
-        return Ok(Some(c.noted(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
+        return Ok(Some(c.note_status(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
     }
     if c.state.lock.is_verified || c.paused() {
         return Ok(None);
@@ -34,21 +34,21 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             if let Some(newer) = successor_before_rollback(c)? {
                 c.demote(DemoteKind::Immediate);
                 let line = format!("demoting self: the store was rolled back, and {} is on a newer timeline", newer.name);
-                return Ok(Some(c.noted(Rule::DemoteNoLock, line)));
+                return Ok(Some(c.note_status(Rule::DemoteNoLock, line)));
             }
             None
         }
         _ if c.obs.server.is_or_becomes_primary() => return Ok(None),
-        _ if rollback::former_lease_may_run(c) => Some(Reason::FormerLease.text(None)),
+        _ if rollback::former_lease_may_be_valid(c) => Some(Reason::FormerLease.text(None)),
         Monitor::Standby(standby) if !standby.replays_own_log => objection(c)?,
         _ => {
-            c.wake_at(c.now.moment + PREPARE_AGAIN);
-            return Ok(Some(c.noted(Rule::PromotePostponed, "postponing the promotion until this node knows its WAL position")));
+            c.wake_at(c.now.moment + PREPARE_RETRY_INTERVAL);
+            return Ok(Some(c.note_status(Rule::PromotePostponed, "postponing the promotion until this node knows its WAL position")));
         }
     };
     c.state.lock.is_verified = refusal.is_none();
     let Some(why) = refusal else { return Ok(None) };
-    let line = c.warned(Rule::PromotePostponed, format!("releasing a leader lock that this agent did not win: {why}"));
+    let line = c.warn_status(Rule::PromotePostponed, format!("releasing a leader lock that this agent did not win: {why}"));
     c.release_lock();
     c.wake_at(c.now.moment);
     Ok(Some(line))
@@ -57,11 +57,11 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 /// Returns the reason why this standby must release the lock and take part in a new election, if any.
 fn objection(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let view = Arc::clone(&c.view);
-    let mut election = race::facts(c, &view);
+    let mut election = race::build_election(c, &view);
     if election.after_rollback {
         return Ok(Some("the store was rolled back".to_owned()));
     }
-    let me = race::classified(c, &election)?;
+    let me = race::classified_own_node(c, &election)?;
     if may_have_missed_a_leader(c) && election.staleness(&me) == Some(Reason::Lag) {
         return Ok(Some("it lags the last leader by more than maximum_lag_on_failover".to_owned()));
     }

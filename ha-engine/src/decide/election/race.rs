@@ -12,7 +12,7 @@ use super::policy::Policy;
 use super::{backoff, catch_up, fetch, history, report, rollback, stray};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
-use crate::decide::limits::RACE_AGAIN;
+use crate::decide::limits::ELECTION_RETRY_INTERVAL;
 use crate::decide::peers::{self, is_listed_as_primary, target};
 use crate::decide::state::action::{Answer, Ask, Reload};
 use crate::decide::state::memory::Fetch;
@@ -37,9 +37,9 @@ const MAX_WINNER_DELAY: Duration = Duration::from_secs(5);
 /// Whether this standby takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let view = Arc::clone(&c.view);
-    let mut election = facts(c, &view);
+    let mut election = build_election(c, &view);
     let (me, verdict) = run_election(c, &mut election)?;
-    c.state.timelines.misleads_by_position = election.misleads(&me);
+    c.state.timelines.misleads_by_position = election.misleads_older_agents(&me);
     if verdict == Verdict::Take
         && let Some(source) = fetch::begin(c, &election, &me)
     {
@@ -54,12 +54,12 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     // These waits end when the last leader publishes its stop or its start.
     c.watch_members |= matches!(verdict, Verdict::Wait(Reason::ForgottenPromise | Reason::PrimaryBackoff | Reason::LeaderPending, _));
     if c.stored_request().is_some_and(|key| key.request.leader.is_some() && key.request.candidate.as_ref() == Some(c.me())) {
-        c.wake_at(c.now.moment + RACE_AGAIN);
+        c.wake_at(c.now.moment + ELECTION_RETRY_INTERVAL);
         let is_ordinary_failover = election.request.is_empty() || election.leader_has_failed;
         let is_eliminated =
             matches!(verdict, Verdict::Defer(..) | Verdict::Barred(Reason::NotSynchronous | Reason::Recloned | Reason::Lag));
         let has_lost = is_ordinary_failover && is_eliminated;
-        if (has_lost && c.free_for() >= MAX_WINNER_DELAY) || !c.is_in_first_ttl() {
+        if (has_lost && c.lock_free_for() >= MAX_WINNER_DELAY) || !c.is_in_first_ttl() {
             withdraw_switchover(c)?;
         }
     }
@@ -81,7 +81,7 @@ fn withdraw_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.now.moment >= c.obs.cycle_started + c.cfg.retry_timeout {
         return Ok(());
     }
-    c.warned(Rule::RequestDropped, "switchover: withdrawing the request because this node, its candidate, cannot take over");
+    c.warn_status(Rule::RequestDropped, "switchover: withdrawing the request because this node, its candidate, cannot take over");
     c.clean_failover(true)
 }
 
@@ -95,7 +95,7 @@ fn run_election(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node
     }
     election.failsafe = failsafe::may_be_in_use(c);
     if election.is_named(&me) {
-        me = classified(c, election)?;
+        me = classified_own_node(c, election)?;
     }
     let members = targets(c, election, &me);
     let unpolled = election.clone();
@@ -133,7 +133,7 @@ fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[Pee
     asks.extend((!departed.is_empty()).then(|| brief_poll.clone()));
     c.need_all(&asks)?;
     let reports = c.reports(poll)?;
-    let me = classified(c, election)?;
+    let me = classified_own_node(c, election)?;
     add_reports(c, election, &me, reports);
     election.add(c.reports(brief_poll)?);
     let verdict = election.elect(&me);
@@ -193,15 +193,15 @@ fn may_defer_by_preference(election: &Election<'_>, me: &Node) -> bool {
 }
 
 /// Builds the election from the inputs that need no poll.
-pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
+pub(super) fn build_election<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     let mut election = Election::new(view, c.cfg, &c.obs.scope);
     election.system_id.clone_from(&c.obs.server.system_id);
     election.lineage = Lineage::of(view, c.state.timelines.forked_members.clone());
     election.is_recent = c.is_in_first_ttl();
     // Measured at the start of the cycle, because a poll can take longer than the first round.
-    election.is_first_round = c.state.lock.free_since.is_some_and(|since| c.obs.cycle_started < since + RACE_AGAIN);
+    election.is_first_round = c.state.lock.free_since.is_some_and(|since| c.obs.cycle_started < since + ELECTION_RETRY_INTERVAL);
     election.positions_can_change = true;
-    election.awaits_catch_up = c.free_for() < CATCH_UP_TIMEOUT + c.cfg.primary_race_backoff();
+    election.awaits_catch_up = c.lock_free_for() < CATCH_UP_TIMEOUT + c.cfg.primary_race_backoff();
     election.awaits_reconnections =
         c.state.cluster.store_reached_at.is_none_or(|at| c.now.moment < at + c.cfg.loop_wait + c.cfg.retry_timeout);
     if election.electorate.is_none() {
@@ -246,7 +246,7 @@ fn may_be_synchronous_elsewhere(c: &Cycle<'_>) -> bool {
         return false;
     }
     let one_cycle = c.cfg.loop_wait + c.cfg.retry_timeout;
-    c.free_for() < one_cycle || c.state.replication.last_synchronous_at.is_some_and(|at| c.now.moment < at + one_cycle)
+    c.lock_free_for() < one_cycle || c.state.replication.last_synchronous_at.is_some_and(|at| c.now.moment < at + one_cycle)
 }
 
 /// Returns the stored request, or an empty one if the election ignores it.
@@ -312,7 +312,7 @@ fn may_have_missed_synchronous_mode(c: &Cycle<'_>) -> bool {
 }
 
 /// Returns this member as a node, with its timeline and its classified history.
-pub(super) fn classified(c: &mut Cycle<'_>, election: &Election<'_>) -> Outcome<Node> {
+pub(super) fn classified_own_node(c: &mut Cycle<'_>, election: &Election<'_>) -> Outcome<Node> {
     let (Answer::OwnTimeline(Some(replayed)), Monitor::Standby(standby)) = (c.need(Ask::OwnTimeline)?, &c.obs.server.monitor) else {
         return Ok(own_node(c, election, None));
     };
@@ -353,7 +353,7 @@ fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member)
         return true;
     }
     // Any member may be leading without the store.
-    if failsafe::may_have_promised(c, &[], None) || failsafe::is_unasked(c, c.me()) {
+    if failsafe::may_have_promised(c, &[], None) || failsafe::may_be_bypassed(c, c.me()) {
         return true;
     }
     // While the lock was free, an operator may have promoted a member whose key does not show that.
@@ -399,9 +399,9 @@ pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberNa
     // Maintenance mode may have begun since the election, and would bar every rival.
     let mut cfg = c.cfg.clone();
     cfg.pause = false;
-    let mut election = facts(c, &view);
+    let mut election = build_election(c, &view);
     election.cfg = &cfg;
-    let me = classified(c, &election)?;
+    let me = classified_own_node(c, &election)?;
     // The lock holder lists every member in `/failsafe`.
     election.failsafe = false;
     let others = targets(c, &election, &me).into_iter();

@@ -12,7 +12,7 @@ pub(crate) struct Rank {
     /// A timeline that the store does not show may have the commits of a later leader.
     unpublished_timeline: Option<Timeline>,
     /// See [`Node::counted`].
-    counted: Option<Lsn>,
+    shared_position: Option<Lsn>,
     /// A fork loses to a standby that has as much of the leader's WAL.
     is_shared: bool,
     timeline: Option<Timeline>,
@@ -38,7 +38,7 @@ impl Election<'_> {
         let known: Vec<&Node> = self.nodes.iter().filter(|other| !lacks_timeline(other)).collect();
         let mut assumed = known.iter().copied().map(reported_rank).max()?.unpublished_timeline;
         for other in known {
-            if other.counted() > node.counted() && self.bar(other).is_none() {
+            if other.shared_position() > node.shared_position() && self.bar(other).is_none() {
                 assumed = assumed.min(reported_rank(other).unpublished_timeline);
             }
         }
@@ -48,7 +48,7 @@ impl Election<'_> {
     /// Whether `other` may have commits that `node` lacks. Assumed timelines are ignored, because they cannot rule that out.
     pub(super) fn may_have_more_wal(&self, other: &Node, node: &Node) -> bool {
         if lacks_timeline(other) || lacks_timeline(node) {
-            return other.counted() > node.counted();
+            return other.shared_position() > node.shared_position();
         }
         self.rank(other) > self.rank(node)
     }
@@ -65,5 +65,11 @@ fn reported_rank(node: &Node) -> Rank {
         History::Forked(fork) => fork.origin.map(|(timeline, _)| timeline),
         History::Shared { .. } => None,
     };
-    Rank { unpublished_timeline, counted: node.counted(), is_shared: !node.is_forked(), timeline: node.timeline, position: node.position }
+    Rank {
+        unpublished_timeline,
+        shared_position: node.shared_position(),
+        is_shared: !node.is_forked(),
+        timeline: node.timeline,
+        position: node.position,
+    }
 }

@@ -33,7 +33,7 @@ pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, ver
         } else if election.wrote_sync(other) && election.rank(other) > election.rank(me) {
             c.info("Ignoring the former leader being ahead of us");
         }
-        c.asked.push(entry(other, relation(election, other, me)));
+        c.polled_members.push(entry(other, relation(election, other, me)));
     }
     let Some((why, other)) = verdict.refusal() else { return };
     log(c, election, me, why, election.nodes.iter().find(|node| other == Some(&node.name)).unwrap_or(me));
@@ -48,8 +48,9 @@ pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, ver
         Reason::ServerFailed => record.fact("evidence", c.state.fitness.health.summary()),
         _ => record.fact("my_priority", me.priority).fact_if("quorum", Some(election.quorum()).filter(|quorum| *quorum > 0)),
     };
-    let record =
-        record.fact_if("branch_point", me.counted().filter(|_| me.is_forked())).fact("last_known_leader_position", election.last_lsn);
+    let record = record
+        .fact_if("branch_point", me.shared_position().filter(|_| me.is_forked()))
+        .fact("last_known_leader_position", election.last_lsn);
     c.note(record.fact_if("requested_candidate", election.request.candidate.as_ref()));
 }
 

@@ -12,7 +12,7 @@ use dcs_core::model::{ClusterView, Member, MemberName, Role, Timeline};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
-use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::limits::PREPARE_RETRY_INTERVAL;
 use crate::decide::peers::{self, target};
 use crate::decide::publication::EMPTY_DATA;
 use crate::decide::state::action::Command;
@@ -71,7 +71,7 @@ pub(crate) fn is_announced<'r>(view: &ClusterView, except: Option<&MemberName>, 
 }
 
 /// Whether the leader from before a rollback may still accept writes.
-pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
+pub(crate) fn former_lease_may_be_valid(c: &Cycle<'_>) -> bool {
     let Rollback { lease_until, former_leader, .. } = &c.state.rollback;
     lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
 }
@@ -85,7 +85,7 @@ pub(super) fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
 /// Clears a restored failover request that names this node, so that no member defers to this node and the operator can repeat the request.
 pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.restored_request().is_some_and(|request| request.leader.is_none() && request.candidate.as_ref() == Some(c.me())) {
-        c.warned(
+        c.warn_status(
             Rule::RequestStale,
             "manual failover: dropping a request that may predate the store rollback; repeat it if it still applies",
         );
@@ -95,7 +95,7 @@ pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
 }
 
 /// Updates the rollback state of a primary with a verified lock. Resolves a rollback once the restored `/sync` and `/history` are replaced.
-pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
+pub(crate) fn update_witness_as_leader(c: &mut Cycle<'_>) {
     let Some(own) = primary_timeline(&c.obs.server.monitor) else { return };
     let stored = stored_timeline(&c.view);
     let rollback = &mut c.state.rollback;
@@ -107,13 +107,13 @@ pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
         rollback.resolve(stored);
     } else if rollback.is_open() {
         // The next read of the store will show these writes.
-        c.wake_at(c.now.moment + PREPARE_AGAIN);
+        c.wake_at(c.now.moment + PREPARE_RETRY_INTERVAL);
     }
 }
 
 /// Records the timeline on which this standby streams. After a reported rollback, this first requires a lock holder that is a live primary,
 /// has repaired the store, and either led before the rollback or is on this node's timeline.
-pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
+pub(crate) fn update_witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.cfg.standby_cluster.is_some() {
         return Ok(());
     }
@@ -192,7 +192,7 @@ mod tests {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
         let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: true };
         let marker = Marker {
-            unpromised: false,
+            has_legacy_promise_flag: false,
             led_as: Some("a".into()),
             witness,
             writer: "http://a/patroni".to_owned(),
@@ -214,7 +214,7 @@ mod tests {
             ),
             (
                 r#"{"timeline": 1, "rolled_back": false, "unpromised": true, "exited_as": "a"}"#.to_owned(),
-                Some(Marker { unpromised: true, ..Marker::default() }),
+                Some(Marker { has_legacy_promise_flag: true, ..Marker::default() }),
             ),
             (String::new(), None),
             ("{\"timeline\": 7".to_owned(), None),

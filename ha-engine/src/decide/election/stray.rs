@@ -20,13 +20,13 @@ use crate::types::server::ControlData;
 
 /// Returns the timeline of another member that holds the lock as a primary.
 fn other_leader_timeline(c: &Cycle<'_>) -> Option<Timeline> {
-    if c.lock_is_mine() { None } else { history::primarys_timeline(&c.view) }
+    if c.lock_is_mine() { None } else { history::published_primary_timeline(&c.view) }
 }
 
 /// Returns the members that are on a higher timeline than the primary and are not streaming, or `None` if there is no primary. This also
 /// finds the forks of Patroni members, which do not report them.
 pub(crate) fn forked_members(view: &ClusterView) -> Option<BTreeMap<MemberName, Timeline>> {
-    let leader_timeline = history::primarys_timeline(view)?;
+    let leader_timeline = history::published_primary_timeline(view)?;
     let mut forked = BTreeMap::new();
     for member in &view.members {
         let Some(timeline) = member.record.timeline else { continue };
@@ -47,7 +47,7 @@ fn follows_leader(c: &Cycle<'_>) -> bool {
 /// Classifies this standby, which is on timeline `own`, and finds the branch point of a fork.
 pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     c.state.timelines.fork = None;
-    c.state.timelines.is_unsucceeded = false;
+    c.state.timelines.has_no_successor = false;
     c.state.timelines.is_superseded = false;
     if own == Timeline(1) || follows_leader(c) || c.cfg.standby_cluster.is_some() {
         return Ok(());
@@ -90,7 +90,7 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
         at = at.or(lineage.end_of_published_timeline(file));
     }
     c.state.timelines.fork = Some(Fork { at, origin: origin(c, file), ..fork });
-    c.state.timelines.is_unsucceeded = at.is_some() && has_no_published_successor(c, own, file);
+    c.state.timelines.has_no_successor = at.is_some() && has_no_published_successor(c, own, file);
     Ok(())
 }
 
@@ -182,7 +182,7 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
 /// Handles a store failure after this primary requested the free lock. The request may have succeeded, so in asynchronous mode the
 /// primary's commits must count in the next election.
 pub(crate) fn note_unconfirmed_lock_request(c: &mut Cycle<'_>) {
-    let may_have_won = matches!(c.answer(&Ask::AcquireLock), Some(Answer::Acquisition(Ok(Acquisition::Won(_)) | Err(_))));
+    let may_have_won = matches!(c.response(&Ask::AcquireLock), Some(Answer::Acquisition(Ok(Acquisition::Won(_)) | Err(_))));
     if may_have_won && c.is_primary() && c.cfg.synchronous_mode == SyncMode::Off {
         c.state.timelines.is_follower = false;
         c.state.timelines.stray.is_manual = false;
@@ -244,7 +244,7 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     if let Some(forked) = forked_members(&c.view) {
         c.state.timelines.forked_members = forked;
     }
-    c.state.timelines.is_unsucceeded &= c.view.is_unlocked();
+    c.state.timelines.has_no_successor &= c.view.is_unlocked();
     if c.state.repair.rewind == RewindState::Success || follows_leader(c) {
         forget_own_timeline(c);
         // A WAL receiver reports `streaming` for a moment before the leader rejects its timeline.

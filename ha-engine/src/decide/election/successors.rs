@@ -174,14 +174,14 @@ pub(crate) fn eligible(c: &mut Cycle<'_>, request: Option<&FailoverRequest>, unp
     let verdicts = successors.verdicts(c.poll(&successors.targets)?, None);
     let has_winner = verdicts.iter().any(|(_, verdict)| *verdict == Verdict::Take);
     let mut eligible = Vec::new();
-    c.asked.clear();
+    c.polled_members.clear();
     for (node, verdict) in verdicts {
         let obstacle = match verdict {
             Verdict::Take | Verdict::Defer(..) => None,
             Verdict::Wait(Reason::NoQuorum, _) => Some(format!("Quorum requirement {} can not be reached", successors.election.quorum())),
             Verdict::Wait(why, _) | Verdict::Barred(why) => Some(format!("Member {} {}", node.name, report::limitation(why))),
         };
-        c.asked.push(report::entry(&node, obstacle.clone().unwrap_or_else(|| "is able to take over".to_owned())));
+        c.polled_members.push(report::entry(&node, obstacle.clone().unwrap_or_else(|| "is able to take over".to_owned())));
         match obstacle {
             Some(line) => c.info(line),
             None => eligible.extend(has_winner.then_some(node.name)),

@@ -45,7 +45,7 @@ impl Election<'_> {
     }
 
     fn is_comparable(&self, voter: &Node, node: &Node) -> bool {
-        if voter.counted().is_some() || node.counted().is_none() {
+        if voter.shared_position().is_some() || node.shared_position().is_none() {
             return true;
         }
         // An abandoned timeline with an unknown branch point may have any commit from before the current one.

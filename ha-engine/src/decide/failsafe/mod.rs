@@ -38,7 +38,7 @@ use crate::types::exclusion::Promise;
 use crate::types::observation::ServerObservation;
 
 /// Whether `/failsafe` excludes `me` from elections. A damaged or empty key excludes no node.
-pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
+pub(super) fn excludes(view: &ClusterView, me: &MemberName) -> bool {
     let Some(listed) = usable(view.failsafe.as_ref()) else {
         return false;
     };
@@ -46,8 +46,8 @@ pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
 }
 
 /// Whether a leader may be in failsafe mode without sending its requests to `node`.
-pub(super) fn is_unasked(c: &Cycle<'_>, node: &MemberName) -> bool {
-    may_be_in_use(c) && keeps_out(&c.view, node)
+pub(super) fn may_be_bypassed(c: &Cycle<'_>, node: &MemberName) -> bool {
+    may_be_in_use(c) && excludes(&c.view, node)
 }
 
 /// Tracks `failsafe_mode`. A leader that has lost the store cannot see that the mode was turned off. A leader that still holds the lock
@@ -118,7 +118,7 @@ fn may_rely_on_promise(c: &Cycle<'_>, name: &MemberName, except: Option<&MemberN
 
 /// Whether the leader that received `promise` has since stopped its server and released the lock. To lead again, that node needs the lock
 /// and, without the store, a new promise. `view` must have been requested after the promise was made.
-pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView) -> bool {
+pub(crate) fn is_promise_unneeded(promise: &Promise, state: &State, view: &ClusterView) -> bool {
     let Some(leader) = state.last_locked_view().and_then(ClusterView::leader_member) else {
         return false;
     };
@@ -208,7 +208,7 @@ pub(super) fn maintain_slots(c: &mut Cycle<'_>) {
 }
 
 /// Whether all other members acknowledge this primary's failsafe request. If so, extends its lease.
-pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
+pub(super) fn try_extend_lease(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
     if !c.cfg.failsafe_mode {
         return Ok(false);
     }
@@ -217,7 +217,7 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
         return Ok(false);
     };
     let ask = Ask::Word(Appeal { targets, slots: own_slots(c.me(), &c.obs.server) });
-    let extension = match c.answer(&ask) {
+    let extension = match c.response(&ask) {
         None => return Err(vec![ask]),
         Some(Answer::Word(Some(extension))) => extension,
         Some(_) => return Ok(false),
@@ -229,7 +229,7 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
 
 /// Returns the failsafe request with which a leader may extend its lease between two decisions. Returns `None` unless the rules for a lost
 /// store would send one too.
-pub(crate) fn appeal(state: &State, cfg: &GlobalConfig, me: &MemberName, server: &ServerObservation) -> Option<Appeal> {
+pub(crate) fn request_between_decisions(state: &State, cfg: &GlobalConfig, me: &MemberName, server: &ServerObservation) -> Option<Appeal> {
     if !cfg.failsafe_mode {
         return None;
     }

@@ -24,10 +24,10 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
         return Ok(note_outage(c));
     }
     // A standby cluster must not have a primary.
-    if c.cfg.standby_cluster.is_none() && failsafe::may_go_on(c)? {
+    if c.cfg.standby_cluster.is_none() && failsafe::try_extend_lease(c)? {
         failsafe::maintain_slots(c);
         let line = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
-        return Ok(c.noted(Rule::FailsafeGoesOn, line));
+        return Ok(c.note_status(Rule::FailsafeGoesOn, line));
     }
     c.state.failsafe.extension = None;
     c.info("demoting self because DCS is not accessible and I was a leader");

@@ -200,7 +200,7 @@ pub(super) fn disarm_standby(c: &mut Cycle<'_>) {
         None => disarm(c),
         // In failsafe mode the promotion may finish, and the members' acknowledgements then feed the device.
         Some(task) if task.kind == (TaskKind::Promote { pre_promote_pending: true }) && c.obs.watchdog.running && !c.cfg.failsafe_mode => {
-            c.warned(Rule::PromoteCancelled, "cancelled promotion because DCS is not accessible");
+            c.warn_status(Rule::PromoteCancelled, "cancelled promotion because DCS is not accessible");
             c.push(Command::CancelTask);
             disarm(c);
         }

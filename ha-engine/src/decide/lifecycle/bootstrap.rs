@@ -9,7 +9,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::empty_node::EmptyNode;
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::limits::RACE_AGAIN;
+use crate::decide::limits::ELECTION_RETRY_INTERVAL;
 use crate::decide::state::action::{Ask, AtExit, Command, ExitReason, Task};
 use crate::decide::state::memory::Critical;
 use crate::decide::sync;
@@ -31,13 +31,15 @@ pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
     if let DataDir::Inaccessible(error) = &c.obs.server.data_dir {
         if holds_lock {
             c.release_lock();
-            return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir not accessible and currently leader"));
+            return Ok(
+                c.note_status(Rule::ReleaseNoData, "released leader key voluntarily as data dir not accessible and currently leader")
+            );
         }
         return Ok(format!("data directory is not accessible: {error}"));
     }
     if holds_lock {
         c.release_lock();
-        return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir empty and currently leader"));
+        return Ok(c.note_status(Rule::ReleaseNoData, "released leader key voluntarily as data dir empty and currently leader"));
     }
     if c.paused() {
         explain_wait(c);
@@ -74,10 +76,10 @@ fn bootstrap_or_clone(c: &mut Cycle<'_>) -> Outcome {
             c.info("the previous agent was killed during bootstrap: bootstrapping again");
         } else if let Some(why) = existing_cluster(c) {
             c.watch_members = true;
-            c.wake_at(c.now.moment + RACE_AGAIN);
-            return Ok(c.noted(Rule::CloneWaits, format!("not bootstrapping a new cluster: {why}")));
-        } else if !c.written(Ask::ClaimBootstrap)? {
-            return Ok(c.noted(Rule::BootstrapElsewhere, "failed to acquire initialize lock"));
+            c.wake_at(c.now.moment + ELECTION_RETRY_INTERVAL);
+            return Ok(c.note_status(Rule::CloneWaits, format!("not bootstrapping a new cluster: {why}")));
+        } else if !c.try_write(Ask::ClaimBootstrap)? {
+            return Ok(c.note_status(Rule::BootstrapElsewhere, "failed to acquire initialize lock"));
         }
         c.state.server.bootstrapping = true;
         c.state.server.critical = Critical::Pending;
@@ -88,22 +90,24 @@ fn bootstrap_or_clone(c: &mut Cycle<'_>) -> Outcome {
             return Ok("trying to bootstrap a new standby leader".to_owned());
         }
         c.task = Some(Task::Bootstrap);
-        return Ok(c.noted(Rule::Bootstrap, "trying to bootstrap a new cluster"));
+        return Ok(c.note_status(Rule::Bootstrap, "trying to bootstrap a new cluster"));
     }
-    if let Some(due) = c.state.repair.retry.paused_until(c.now.moment) {
+    if let Some(due) = c.state.repair.retry.delayed_until(c.now.moment) {
         c.wake_at(due);
-        return Ok(c.noted(Rule::CloneWaits, "the last clone has failed: retrying with backoff, or at once after `quoratectl reinit`"));
+        return Ok(
+            c.note_status(Rule::CloneWaits, "the last clone has failed: retrying with backoff, or at once after `quoratectl reinit`")
+        );
     }
     if let Some((source, from)) = clone_member(c) {
         c.state.server.logged_wait = None;
         if is_being_promoted(c, &source) {
             c.watch_members = true;
-            return Ok(c.noted(Rule::CloneWaits, "waiting for the leader's promotion before cloning it"));
+            return Ok(c.note_status(Rule::CloneWaits, "waiting for the leader's promotion before cloning it"));
         }
         let name = format!("bootstrap {from}");
         let task = Task::Clone { name, source, follow: upstream::plan(c) };
         c.task = Some(task);
-        return Ok(c.noted(Rule::Clone, format!("trying to bootstrap {from}")));
+        return Ok(c.note_status(Rule::Clone, format!("trying to bootstrap {from}")));
     }
     let bootstrap_elsewhere = c.view.initialize.as_deref() == Some("");
     // The restored backup would take the lock of the empty store.
@@ -120,11 +124,11 @@ fn bootstrap_or_clone(c: &mut Cycle<'_>) -> Outcome {
             follow: upstream::plan(c),
         };
         c.task = Some(task);
-        return Ok(c.noted(Rule::Clone, "trying to bootstrap (without leader)"));
+        return Ok(c.note_status(Rule::Clone, "trying to bootstrap (without leader)"));
     }
     explain_wait(c);
     let awaited_role = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
-    Ok(c.noted(Rule::CloneWaits, format!("waiting for {awaited_role} to bootstrap")))
+    Ok(c.note_status(Rule::CloneWaits, format!("waiting for {awaited_role} to bootstrap")))
 }
 
 /// Whether this node may create a cluster if the store has none.
@@ -224,7 +228,7 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
                 Some(_) => "running post_bootstrap".to_owned(),
                 None => {
                     c.task = Some(Task::PostBootstrap);
-                    c.noted(Rule::Bootstrap, "running post_bootstrap")
+                    c.note_status(Rule::Bootstrap, "running post_bootstrap")
                 }
             });
         }
@@ -260,7 +264,7 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
         c.push(Command::CheckpointAfterPromotion);
     }
     c.push(Command::TouchMember);
-    Ok(c.noted(Rule::BootstrapDone, "initialized a new cluster"))
+    Ok(c.note_status(Rule::BootstrapDone, "initialized a new cluster"))
 }
 
 fn another_node_leads(c: &Cycle<'_>) -> bool {
@@ -278,7 +282,7 @@ fn abort_bootstrap(c: &mut Cycle<'_>) -> String {
     c.push(Command::MoveDataDirectoryAside);
     let message = "Failed to bootstrap cluster".to_owned();
     c.push(Command::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsStopped }));
-    c.noted(Rule::BootstrapFailed, message)
+    c.note_status(Rule::BootstrapFailed, message)
 }
 
 /// Restores `/initialize` and `/config` if the store has lost them. Runs on the leader.
@@ -291,10 +295,10 @@ pub(crate) fn repair_store(c: &mut Cycle<'_>) {
             Some(_) => InitializeWrite::Overwrite,
         };
         c.push(Command::WriteInitialize(how, system_id));
-        c.noted(Rule::StoreRepaired, "restoring the cluster's system identifier, which the store had lost");
+        c.note_status(Rule::StoreRepaired, "restoring the cluster's system identifier, which the store had lost");
     }
     if !c.view.config.as_ref().is_some_and(dcs_core::model::DynamicConfig::is_usable) {
         c.push(Command::WriteConfig);
-        c.noted(Rule::StoreRepaired, "restoring the dynamic configuration, which the store had lost");
+        c.note_status(Rule::StoreRepaired, "restoring the dynamic configuration, which the store had lost");
     }
 }

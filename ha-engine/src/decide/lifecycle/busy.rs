@@ -9,7 +9,7 @@ use crate::decide::election::successors::failover_is_possible;
 use crate::decide::election::{history, inherited, rollback};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
-use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::limits::PREPARE_RETRY_INTERVAL;
 use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{Command, DemoteKind};
 use crate::decide::{slots, sync};
@@ -29,7 +29,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             c.arm_rewind_check();
             c.push(Command::CancelTask);
             c.push(Command::Demote(DemoteKind::Immediate));
-            return Ok(c.noted(Rule::DemoteTooSlow, "terminated crash recovery because of startup timeout"));
+            return Ok(c.note_status(Rule::DemoteTooSlow, "terminated crash recovery because of startup timeout"));
         }
         if c.input.promotion_waits
             && task.kind == (TaskKind::Promote { pre_promote_pending: true })
@@ -55,14 +55,14 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         let primary = (is_or_becomes_primary && task.kind != TaskKind::Rewind) || restarts_former_primary(c, task);
         if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
             c.push(Command::CancelTask);
-            return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));
+            return Ok(c.note_status(Rule::PromoteCancelled, "lost leader before promote"));
         }
         // A requested promotion counts as done.
         if primary && task.kind == TaskKind::Demote {
             // The lock is lost, and the shutdown in progress may be waiting for a checkpoint or a hook.
             c.info(format!("Demoting primary during {name}"));
             c.push(Command::StopImmediately);
-            return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
+            return Ok(c.note_status(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
         }
         if primary {
             c.info(format!("Demoting primary during {name}"));
@@ -74,21 +74,23 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             // Disconnect clients first: a task may be slow to end.
             c.push(Command::Demote(DemoteKind::ImmediateNoLock));
             c.push(Command::CancelTask);
-            return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
+            return Ok(c.note_status(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
         }
     }
     if task.kind == TaskKind::Rewind && has_source_been_replaced(c) {
         c.push(Command::CancelTask);
-        c.wake_at(c.now.moment + PREPARE_AGAIN);
-        return Ok(c.warned(Rule::RewindInterrupted, format!("cancelling the task `{name}`: its source no longer leads")));
+        c.wake_at(c.now.moment + PREPARE_RETRY_INTERVAL);
+        return Ok(c.warn_status(Rule::RewindInterrupted, format!("cancelling the task `{name}`: its source no longer leads")));
     }
     if is_restart_preparing_during_election(c, task) {
-        if c.free_for() >= MAX_ELECTION_TIME {
+        if c.lock_free_for() >= MAX_ELECTION_TIME {
             c.push(Command::CancelTask);
-            c.wake_at(c.now.moment + PREPARE_AGAIN);
-            return Ok(c.warned(Rule::RestartDropped, "cancelling the restart before the stop: the election may be waiting for this node"));
+            c.wake_at(c.now.moment + PREPARE_RETRY_INTERVAL);
+            return Ok(
+                c.warn_status(Rule::RestartDropped, "cancelling the restart before the stop: the election may be waiting for this node")
+            );
         }
-        c.wake_at(c.now.moment + MAX_ELECTION_TIME.saturating_sub(c.free_for()));
+        c.wake_at(c.now.moment + MAX_ELECTION_TIME.saturating_sub(c.lock_free_for()));
     }
     replica::while_task_waits_for_start(c, task)?;
     if c.view.is_unlocked() {
@@ -106,7 +108,7 @@ fn is_restart_preparing_during_election(c: &Cycle<'_>, task: &RunningTask) -> bo
     if !c.view.is_unlocked() || c.paused() || c.obs.tags.nofailover() {
         return false;
     }
-    c.free_for() <= c.now.moment.saturating_since(task.since) + MAX_ELECTION_TIME
+    c.lock_free_for() <= c.now.moment.saturating_since(task.since) + MAX_ELECTION_TIME
 }
 
 /// Whether `task` restarts a former primary. Only maintenance mode allows that without the lock, and the start can outlast that mode.
@@ -131,7 +133,7 @@ fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
     sync::maintain(c)?;
     if rollback::is_suspected(c) && !sync::is_unannounced(c) && inherited::successor_before_rollback(c)?.is_none() {
         history::maintain(c)?;
-        rollback::witness_as_leader(c);
+        rollback::update_witness_as_leader(c);
     }
     Ok(())
 }

@@ -14,16 +14,16 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let Some(own) = c.obs.server.system_id.clone() else {
         if c.obs.server.is_or_becomes_primary() && !c.paused() && !c.view.is_unlocked() && !c.lock_is_mine() {
             c.push(Command::StopImmediately);
-            return Ok(Some(c.warned(Rule::DemoteNoLock, "stopping this primary because another node holds the leader lock")));
+            return Ok(Some(c.warn_status(Rule::DemoteNoLock, "stopping this primary because another node holds the leader lock")));
         }
         // No rule starts or promotes this server. A slow or briefly failing read of the control file is tolerated for `retry_timeout`.
-        let is_overdue = c.state.fitness.unserved.is_some_and(|(since, _)| c.now.moment >= since + c.cfg.retry_timeout);
+        let is_overdue = c.state.fitness.not_serving.is_some_and(|(since, _)| c.now.moment >= since + c.cfg.retry_timeout);
         if is_overdue && !c.obs.server.is_or_becomes_primary() {
             c.release_lock();
-            return Ok(Some(c.warned(Rule::ReleaseNoData, "released the leader lock because the control file cannot be read")));
+            return Ok(Some(c.warn_status(Rule::ReleaseNoData, "released the leader lock because the control file cannot be read")));
         }
         let line = "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize";
-        return Ok(Some(c.noted(Rule::UnreadableIdentity, line)));
+        return Ok(Some(c.note_status(Rule::UnreadableIdentity, line)));
     };
     match c.view.system_id() {
         Some(stored) if stored != own && c.paused() => {
@@ -33,14 +33,14 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             ));
             if c.lock_is_mine() {
                 c.release_lock();
-                return Ok(Some(c.noted(Rule::ReleaseForeign, "released leader key voluntarily due to the system ID mismatch")));
+                return Ok(Some(c.note_status(Rule::ReleaseForeign, "released leader key voluntarily due to the system ID mismatch")));
             }
             Ok(None)
         }
         Some(stored) if stored != own => {
             let message = format!("system ID mismatch, node {} belongs to a different cluster: {stored} != {own}", c.me());
             c.push(Command::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsShutDown }));
-            Ok(Some(c.noted(Rule::ForeignData, message)))
+            Ok(Some(c.note_status(Rule::ForeignData, message)))
         }
         None if c.view.is_unlocked() && !c.paused() => Ok(adopt(c)),
         _ => Ok(None),
@@ -52,7 +52,7 @@ fn adopt(c: &mut Cycle<'_>) -> Option<String> {
     let is_standby = c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_));
     if c.state.server.managed {
         // Restarted standbys wait for `/initialize`, and are unaware of the former leader's lease.
-        if c.view.initialize.is_some() || rollback::former_lease_may_run(c) {
+        if c.view.initialize.is_some() || rollback::former_lease_may_be_valid(c) {
             return None;
         }
     } else if is_standby && !was_member(c) {
@@ -62,11 +62,11 @@ fn adopt(c: &mut Cycle<'_>) -> Option<String> {
             c.error("No initialize key in DCS and PostgreSQL is running as replica, aborting start");
             let message = "Please first start Patroni on the node running as primary".to_owned();
             c.push(Command::Exit(ExitReason { message: message.clone(), postgres: AtExit::GoesOn }));
-            return Some(c.noted(Rule::UnknownCluster, message));
+            return Some(c.note_status(Rule::UnknownCluster, message));
         }
         if !c.failover().is_some_and(|key| key.request.leader.is_none() && key.request.candidate.as_ref() == Some(c.me())) {
             let line = "the store has no /initialize key: waiting for the agent of the primary, or for a manual failover";
-            return Some(c.noted(Rule::RaceBackoff, line));
+            return Some(c.note_status(Rule::RaceBackoff, line));
         }
     }
     let how = if c.view.initialize.is_none() { InitializeWrite::CreateOnly } else { InitializeWrite::Overwrite };

@@ -19,7 +19,7 @@ use crate::types::observation::DataDir;
 use crate::types::server::CallbackEvent;
 
 /// Checks the result of the last start. Returns a status line if the cycle ends here.
-pub(crate) fn judge_attempt(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+pub(crate) fn check_last_start(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     c.state.server.recovering = false;
     let running = c.obs.server.postmaster.is_running();
     if !c.state.repair.rewind.is_open() && !running {
@@ -30,14 +30,14 @@ pub(crate) fn judge_attempt(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
                 c.push(Command::Call(CallbackEvent::RoleChange));
             }
             c.release_lock();
-            return Ok(Some(c.noted(Rule::ReleaseStartFailed, "removed leader key after trying and failing to start postgres")));
+            return Ok(Some(c.note_status(Rule::ReleaseStartFailed, "removed leader key after trying and failing to start postgres")));
         }
         // The leader may have changed since the rewind, to a timeline that lacks the rewound state. In maintenance mode this
         // ends the repair, because an operator may have stopped the server.
         if c.state.repair.rewind == RewindState::Success {
             c.arm_rewind_check();
         }
-        return Ok(Some(c.noted(Rule::StartFailed, "failed to start postgres")));
+        return Ok(Some(c.note_status(Rule::StartFailed, "failed to start postgres")));
     }
     if running {
         c.state.server.crash_recovery_started = None;
@@ -59,7 +59,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         if holds_lock {
             c.push(Command::SetState(ServerState::Stopped));
             c.release_lock();
-            return Ok(c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running"));
+            return Ok(c.note_status(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running"));
         }
         let rewinding =
             c.state.repair.rewind == RewindState::Success || (c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act());
@@ -80,7 +80,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
             if failover_is_possible(c, None)? {
                 c.info("Primary crashed. Failing over.");
                 c.demote(DemoteKind::Immediate);
-                return Ok(c.noted(Rule::DemoteCrashed, "stopped PostgreSQL to fail over after a crash"));
+                return Ok(c.note_status(Rule::DemoteCrashed, "stopped PostgreSQL to fail over after a crash"));
             }
             limit = Some(None);
         }
@@ -138,14 +138,14 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         c.state.repair.rewind = RewindState::Initial;
         // The start may take a long time, so the members are polled again before the promotion.
         c.state.lock.is_verified = false;
-        c.task = Some(Task::Follow { name: "restarting after failure", plan: upstream::plan_nobody() });
+        c.task = Some(Task::Follow { name: "restarting after failure", plan: upstream::plan_without_upstream() });
         c.note(Record::new(Rule::StartReadOnly, "starting as readonly because i had the session lock").fact("control_state", state));
         return Ok("starting as readonly because i had the session lock".to_owned());
     }
     // Do not start after a failed rewind: the data may mix both histories.
     if c.state.repair.rewind == RewindState::Failed {
         c.state.server.recovering = false;
-        return Ok(rewind::stay_out(c));
+        return Ok(rewind::await_reinitialization(c));
     }
     if !c.state.repair.rewind.is_executed() {
         c.arm_rewind_check();
@@ -164,7 +164,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     let plan = upstream::plan(c);
     // A base backup may need WAL from its upstream to start at all.
     let waits = upstream::awaits_promotion(c) || (!backup_label && shared_timeline::starts_without_upstream(c, &plan));
-    let plan = if waits { upstream::plan_nobody() } else { plan };
+    let plan = if waits { upstream::plan_without_upstream() } else { plan };
     c.task = Some(Task::Follow { name: "restarting after failure", plan });
     let line = match standby_cluster {
         true if c.lock_is_mine() => "starting as a standby leader because i had the session lock",
@@ -190,5 +190,5 @@ fn abandon_promotion(c: &mut Cycle<'_>) -> Option<String> {
     c.release_lock();
     let line = "released the leader lock because PostgreSQL crashes when it is promoted";
     c.error(format!("{line}. Check its log and the free disk space"));
-    Some(c.noted(Rule::ReleaseStartFailed, line))
+    Some(c.note_status(Rule::ReleaseStartFailed, line))
 }

@@ -58,7 +58,7 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     c.state.server.start_timeout = Some(c.cfg.restart_timeout());
     c.state.repair.rewind = RewindState::Initial;
     let line = c.start(Task::ResumePrimary);
-    Ok(Some(c.noted(Rule::StartPrimary, line)))
+    Ok(Some(c.note_status(Rule::StartPrimary, line)))
 }
 
 /// Takes the lock again after a release that the store has delayed, unless a successor takes it first. The next cycle starts the server.
@@ -69,7 +69,7 @@ fn retake_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let successor_deadline = released_at + SUCCESSOR_TIMEOUT;
     let is_outdated = c.obs.cycle_started >= successor_deadline + c.cfg.retry_timeout;
     let is_replaced_on_request = c.failover().is_some_and(|key| key.request.leader.as_ref() != Some(c.me()));
-    if is_outdated || is_replaced_on_request || c.paused() || c.obs.tags.nofailover() || failsafe::is_unasked(c, c.me()) {
+    if is_outdated || is_replaced_on_request || c.paused() || c.obs.tags.nofailover() || failsafe::may_be_bypassed(c, c.me()) {
         return Ok(None);
     }
     if c.obs.cycle_started < successor_deadline {
@@ -88,7 +88,7 @@ fn retake_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         c.clean_failover(true)?;
     }
     c.wake_at(c.now.moment);
-    Ok(Some(c.noted(Rule::RaceWon, "this primary took the leader lock back, because no successor has taken it")))
+    Ok(Some(c.note_status(Rule::RaceWon, "this primary took the leader lock back, because no successor has taken it")))
 }
 
 fn is_stopped_primary(c: &Cycle<'_>) -> bool {

@@ -27,7 +27,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !c.renew()? {
         c.info("Lost lock while starting up. Demoting self.");
         c.demote(DemoteKind::ImmediateNoLock);
-        return Ok(Some(c.noted(Rule::DemoteLockLost, "stopped PostgreSQL while starting up because leader key was lost")));
+        return Ok(Some(c.note_status(Rule::DemoteLockLost, "stopped PostgreSQL while starting up because leader key was lost")));
     }
     let timeout = c.state.server.start_timeout.unwrap_or(c.cfg.primary_start_timeout);
     let elapsed = c.now.moment.saturating_since(c.obs.server.since);
@@ -36,10 +36,10 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         if failover_is_possible(c, request.as_ref())? {
             c.info("Demoting self because primary startup is taking too long");
             c.demote(DemoteKind::Immediate);
-            return Ok(Some(c.noted(Rule::DemoteTooSlow, "stopped PostgreSQL because of startup timeout")));
+            return Ok(Some(c.note_status(Rule::DemoteTooSlow, "stopped PostgreSQL because of startup timeout")));
         }
         let line = "primary start has timed out, but continuing to wait because failover is not possible";
-        return Ok(Some(c.noted(Rule::DemoteNobodyElse, line)));
+        return Ok(Some(c.note_status(Rule::DemoteNobodyElse, line)));
     }
     if let Some(line) = requests::process(c)? {
         return Ok(Some(line));

@@ -37,7 +37,7 @@ pub(crate) enum Exposure {
 
 /// The backlogs that one stop must wait for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Demands {
+pub(crate) struct CatchUpPolicy {
     pub(crate) awaits_archiver: bool,
     /// Whether the stop is refused if a consumer at risk does not catch up.
     pub(crate) may_refuse: bool,
@@ -60,7 +60,7 @@ pub(crate) struct Trend {
 
 impl Trend {
     /// Records the `size` at `now`, and returns for how long the backlog has not shrunk.
-    pub(crate) fn see(&mut self, size: u64, now: Duration) -> Duration {
+    pub(crate) fn observe(&mut self, size: u64, now: Duration) -> Duration {
         match self.smallest {
             Some((smallest, since)) if smallest <= size => now.saturating_sub(since),
             _ => {
@@ -120,7 +120,7 @@ impl CatchUp {
         self.consumers.values_mut().for_each(|consumer| consumer.lag = Trend::default());
     }
 
-    pub(crate) fn knows(&self, sender: &WalSender) -> bool {
+    pub(crate) fn contains(&self, sender: &WalSender) -> bool {
         self.consumers.contains_key(&sender.pid)
     }
 
@@ -134,7 +134,7 @@ impl CatchUp {
     }
 
     /// Processes a sample, all of whose senders have been [added](Self::add), and returns the next step.
-    pub(crate) fn next(&mut self, backlog: &Backlog, demands: Demands, now: Duration) -> Step {
+    pub(crate) fn next(&mut self, backlog: &Backlog, demands: CatchUpPolicy, now: Duration) -> Step {
         self.positions.retain(|(at, _)| now <= *at + MAX_LAG);
         self.positions.push_back((now, backlog.flushed));
         let recent = self.positions.front().map_or(backlog.flushed, |(_, position)| *position);
@@ -158,7 +158,7 @@ impl CatchUp {
                 continue;
             }
             let lag = backlog.flushed.saturating_sub(position(&consumer.sender));
-            let is_stalled = consumer.lag.see(lag, now) >= consumer.limit(now);
+            let is_stalled = consumer.lag.observe(lag, now) >= consumer.limit(now);
             if connected.is_some() && !is_stalled {
                 pending.push(format!("{} is {} behind", consumer.sender.receiver(), size(lag)));
                 continue;
@@ -181,7 +181,7 @@ impl CatchUp {
             self.archive = Trend::default();
             return false;
         }
-        self.is_archiver_abandoned |= self.archive.see(backlog.unarchived, now) >= STALL_TIMEOUT;
+        self.is_archiver_abandoned |= self.archive.observe(backlog.unarchived, now) >= STALL_TIMEOUT;
         !self.is_archiver_abandoned
     }
 }

@@ -10,7 +10,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::slots::continuity::{self, Preference};
 use crate::decide::state::action::{Ask, Task};
 use crate::decide::sync::electorate::Electorate;
-use crate::decide::sync::{candidate, may_have_duty};
+use crate::decide::sync::{candidate, sync_candidates};
 
 /// Processes `/failover`. Returns a status line if this node steps down.
 pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
@@ -106,7 +106,7 @@ fn obstacle_to_listing(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Strin
 fn unlisted_members_of_site(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Vec<MemberName>> {
     let site = c.state.sites.named.requested.as_deref().filter(|_| request.leader.is_some() && request.candidate.is_none())?;
     let electorate = Electorate::of(&c.view, c.cfg)?;
-    let in_site = may_have_duty(&c.view.members, c.me()).filter(|member| member.record.site() == Some(site));
+    let in_site = sync_candidates(&c.view.members, c.me()).filter(|member| member.record.site() == Some(site));
     let mut names: Vec<_> = in_site.filter(|member| !member.record.tags.nofailover()).map(|member| member.name.clone()).collect();
     if names.iter().any(|name| electorate.includes(name)) {
         return None;
@@ -132,7 +132,7 @@ pub(crate) fn best_candidate(c: &Cycle<'_>, eligible: &[MemberName]) -> Option<M
 /// Writes the best of `eligible` into the request as its candidate. Returns `false` if the request could not be updated.
 fn name_candidate(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
     request.candidate = best_candidate(c, eligible);
-    c.written(Ask::WriteFailover(request.clone(), c.stored_request().map(|key| key.revision.clone())))
+    c.try_write(Ask::WriteFailover(request.clone(), c.stored_request().map(|key| key.revision.clone())))
 }
 
 fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>> {

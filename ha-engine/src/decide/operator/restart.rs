@@ -28,7 +28,7 @@ pub(crate) fn refusal(request: &RestartRequest, server: &ServerObservation, serv
 }
 
 /// Returns the reason why a restart must not start this data directory, if a cycle would not start it either.
-pub(crate) fn unstartable(state: &State, server: &ServerObservation, is_paused: bool) -> Option<&'static str> {
+pub(crate) fn start_refusal(state: &State, server: &ServerObservation, is_paused: bool) -> Option<&'static str> {
     Some(match state.repair.rewind {
         RewindState::Failed => "a rewind has failed: this node stays out until it is reinitialized",
         // Without `standby.signal` PostgreSQL would start as a primary on the old timeline.
@@ -123,7 +123,7 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             c.state.server.recovering = true;
             c.state.server.start_timeout = Some(timeout);
             c.task = Some(Task::Restart { timeout });
-            Ok(Some(c.noted(Rule::RestartDue, "restart initiated")))
+            Ok(Some(c.note_status(Rule::RestartDue, "restart initiated")))
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
     match &c.input.archive_report {
         Some(Some(report)) => apply_report(c, report),
         // The server does not archive.
-        Some(None) => c.state.archive = Archive { off_for: c.state.archive.asked, ..Archive::default() },
+        Some(None) => c.state.archive = Archive { off_for: c.state.archive.requested_for, ..Archive::default() },
         None => {}
     }
     clear_backlog_of_other_role(&mut c.state.archive, is_primary);
@@ -201,7 +201,7 @@ fn defers_to_predecessor(c: &Cycle<'_>) -> bool {
 }
 
 /// Requests this cycle's archive work, unless the previous work is still running.
-pub(crate) fn tend(c: &mut Cycle<'_>) {
+pub(crate) fn plan_work(c: &mut Cycle<'_>) {
     let Some(timeline) = timeline_for_work(c) else { return };
     if is_archiving_off(c) || c.input.archive_is_busy {
         return;
@@ -224,7 +224,7 @@ pub(crate) fn tend(c: &mut Cycle<'_>) {
         may_archive = begin_attempt_if_due(archive, now);
     }
     archive.is_attempting = may_archive;
-    archive.asked = Some(c.obs.server.postmaster);
+    archive.requested_for = Some(c.obs.server.postmaster);
     let known = archive.progress.clone();
     c.chores.archive = Some(ArchiveWork { timeline, flushed, known, after_failover: archive.after_failover, may_archive });
     if must_wait {
@@ -256,7 +256,7 @@ fn begin_attempt_if_due(archive: &mut Archive, now: Moment) -> bool {
     if !retry.is_due(now) {
         return false;
     }
-    archive.retry = Some(retry.done_within(now, MAX_RETRY_DELAY));
+    archive.retry = Some(retry.after_attempt_capped(now, MAX_RETRY_DELAY));
     true
 }
 

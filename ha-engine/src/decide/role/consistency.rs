@@ -116,7 +116,7 @@ fn write_record_if_due(c: &mut Cycle<'_>, name: MemberName) {
             c.push(Command::WriteWalRecord);
         }
         c.info(format!("Writing a WAL record because {name} may be waiting for one to become consistent"));
-        backoff = backoff.done(now);
+        backoff = backoff.after_attempt(now);
     }
     c.wake_at(backoff.due());
     c.state.replication.helped_members.insert(name, backoff);

@@ -64,7 +64,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let due = detected_at + flapping_delay(c, &failure);
     if c.obs.cycle_started < due {
         c.wake_at(due);
-        c.noted(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
+        c.note_status(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
         return Ok(None);
     }
     if !has_successor(c, &health, why)? {
@@ -96,14 +96,14 @@ fn has_successor(c: &mut Cycle<'_>, health: &Health, why: &str) -> Outcome<bool>
     let eligible = successors::eligible(c, None, sync_record)?;
     if eligible.is_empty() {
         c.wake_at(c.now.moment + RETRY_INTERVAL);
-        c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
+        c.note_status(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
         return Ok(false);
     }
     // The other members may have the same problem, for example on shared storage.
     let has_healthy_successor = eligible.iter().any(|name| c.state.fitness.peers.is_healthy(name));
     if health.is_failed() && !has_healthy_successor {
         c.wake_at(c.now.moment + RETRY_INTERVAL);
-        c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
+        c.note_status(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
         return Ok(false);
     }
     Ok(true)
@@ -124,7 +124,7 @@ fn hand_over(c: &mut Cycle<'_>, health: &Health, why: &str) -> String {
     let line = format!("handing over the leader lock: {why}");
     c.error(line.clone());
     let rule = if health.crash_loop { Rule::DemoteCrashed } else { Rule::DemoteTooSlow };
-    c.noted(rule, line)
+    c.note_status(rule, line)
 }
 
 /// Updates the timers in `Fitness`.
@@ -139,7 +139,7 @@ fn update_timers(c: &mut Cycle<'_>) {
     let has_progress = counts_as_progress(c);
     let fitness = &mut c.state.fitness;
     fitness.position = c.obs.server.monitor.lsn().or(fitness.position);
-    fitness.unserved = match fitness.unserved {
+    fitness.not_serving = match fitness.not_serving {
         _ if !fails_to_serve => None,
         None => Some((now, now)),
         Some((since, _)) if has_progress => Some((since, now)),
@@ -211,7 +211,7 @@ fn detect_failure(c: &Cycle<'_>, health: &Health) -> Option<Failure> {
         return Some(Failure { reason: "PostgreSQL cannot be promoted".to_owned(), detection_time: promotion::TIMEOUT });
     }
     // The remaining failures apply only to a lock holder that does not serve.
-    let (_, last_progress) = c.state.fitness.unserved?;
+    let (_, last_progress) = c.state.fitness.not_serving?;
     if rejects_sessions_in_recovery(c, health) && now >= last_progress + hang_timeout {
         return Some(Failure { reason: format!("PostgreSQL cannot be promoted ({})", health.summary()), detection_time: hang_timeout });
     }
@@ -251,7 +251,7 @@ fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> 
     }
     let restarts = c.obs.task.as_ref().is_some_and(|task| task.kind == TaskKind::Restart);
     c.push(if restarts { Command::ForceRestart } else { Command::StopImmediately });
-    Some(c.warned(Rule::DemoteTooSlow, "the shutdown of PostgreSQL makes no progress: stopping it immediately"))
+    Some(c.warn_status(Rule::DemoteTooSlow, "the shutdown of PostgreSQL makes no progress: stopping it immediately"))
 }
 
 /// The action that an exiting agent takes on a shutdown that has not finished.
@@ -346,7 +346,7 @@ fn is_demotion_blocked(c: &Cycle<'_>) -> bool {
             return stalled_for >= c.cfg.health().hang_timeout;
         }
     }
-    let Some((not_serving_since, _)) = c.state.fitness.unserved else { return false };
+    let Some((not_serving_since, _)) = c.state.fitness.not_serving else { return false };
     now >= not_serving_since + GRACE_PERIOD
 }
 

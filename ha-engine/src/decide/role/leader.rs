@@ -9,7 +9,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::{history, inherited, race, rollback, stray};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
-use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::limits::PREPARE_RETRY_INTERVAL;
 use crate::decide::operator::requests;
 use crate::decide::slots;
 use crate::decide::state::action::{Command, DemoteKind, Task};
@@ -23,11 +23,11 @@ const RESERVATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POSTPONED: &str = "Postponing promotion because synchronous replication state was updated by somebody else";
 
 /// Releases the lock that a standby has just taken, and starts a new election at once.
-pub(crate) fn race_again(c: &mut Cycle<'_>) -> String {
+pub(crate) fn restart_election(c: &mut Cycle<'_>) -> String {
     c.warn("releasing the leader lock: the /sync key may have changed since this node was elected");
     c.release_lock();
     c.wake_at(c.now.moment);
-    c.noted(Rule::PromotePostponed, POSTPONED)
+    c.note_status(Rule::PromotePostponed, POSTPONED)
 }
 
 /// Whether a former agent of this node took the lock but did not write `/sync`. Another leader may have acknowledged
@@ -70,11 +70,11 @@ pub(super) fn release_before_promotion(c: &mut Cycle<'_>, rule: Rule, why: &str)
     c.state.server.critical = Critical::Idle;
     c.release_lock();
     c.wake_at(c.now.moment);
-    c.noted(rule, line)
+    c.note_status(rule, line)
 }
 
 /// Renews the lock and acts as the leader, or demotes if the lock is lost. Runs while the view names this node as the leader.
-pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
+pub(crate) fn hold_lock(c: &mut Cycle<'_>) -> Outcome {
     let is_standby_cluster = c.cfg.standby_cluster.is_some();
     let needs_promotion = !c.is_primary() && !is_standby_cluster;
     if c.paused() && needs_promotion {
@@ -101,7 +101,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         return standby::lead(c);
     }
     if may_have_outdated_election(c) {
-        return Ok(race_again(c));
+        return Ok(restart_election(c));
     }
     let is_promotion_delayed = c.state.fitness.promotion.is_some();
     if is_promotion_delayed && let Some(line) = yield_to_more_wal(c)? {
@@ -122,7 +122,7 @@ fn release_unless_candidate(c: &mut Cycle<'_>) -> String {
         return "waiting to become primary after promote...".to_owned();
     }
     c.release_lock();
-    c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running as primary")
+    c.note_status(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running as primary")
 }
 
 /// Demotes a primary whose renewal was refused, because another node may take the lock. Returns the status line.
@@ -130,14 +130,14 @@ fn after_lost_lock(c: &mut Cycle<'_>) -> String {
     c.error("failed to update leader lock");
     // A server that has accepted a promotion request counts as a primary.
     if !c.obs.server.is_or_becomes_primary() {
-        return c.noted(Rule::PromoteWithoutLock, "not promoting because failed to update leader lock in DCS");
+        return c.note_status(Rule::PromoteWithoutLock, "not promoting because failed to update leader lock in DCS");
     }
     // In maintenance mode a primary may run without the lock.
     if c.paused() {
-        return c.noted(Rule::DemotePaused, "continue to run as primary after failing to update leader lock in DCS");
+        return c.note_status(Rule::DemotePaused, "continue to run as primary after failing to update leader lock in DCS");
     }
     c.demote(DemoteKind::ImmediateNoLock);
-    c.noted(Rule::DemoteLockLost, "demoted self because failed to update leader lock in DCS")
+    c.note_status(Rule::DemoteLockLost, "demoted self because failed to update leader lock in DCS")
 }
 
 /// Promotes the lock holder, or maintains `/sync` and `/history` if it is a primary already.
@@ -154,7 +154,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     }
     if matches!(c.role(), Role::Primary | Role::Promoted) {
         // The promotion was accepted, and the monitoring query does not show it yet. A long replay outlasts the task.
-        c.wake_at(c.now.moment + PREPARE_AGAIN);
+        c.wake_at(c.now.moment + PREPARE_RETRY_INTERVAL);
         return Ok(as_primary.to_owned());
     }
     // `/sync` must describe this node's standbys before it accepts writes.
@@ -168,7 +168,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         return postpone_promotion(c, RESERVATION_POLL_INTERVAL, line);
     };
     start_promotion(c, taken);
-    Ok(c.noted(Rule::Promote, promoting))
+    Ok(c.note_status(Rule::Promote, promoting))
 }
 
 /// Gives up the lock because a required watchdog could not fence this node. Returns the status line.
@@ -188,7 +188,7 @@ fn release_after_failed_pre_promote(c: &mut Cycle<'_>) -> Outcome {
     c.state.lock.released_at = Some(c.now.moment);
     c.state.server.critical = Critical::Idle;
     c.release_lock();
-    Ok(c.noted(Rule::PrePromoteFailed, "Promotion cancelled because the pre-promote script failed"))
+    Ok(c.note_status(Rule::PrePromoteFailed, "Promotion cancelled because the pre-promote script failed"))
 }
 
 /// Clears the state of the completed promotion, and keeps `/sync` and `/history` up to date.
@@ -200,7 +200,7 @@ fn maintain_primary(c: &mut Cycle<'_>) -> Outcome<()> {
     sync::maintain(c)?;
     if !sync::is_unannounced(c) {
         history::maintain(c)?;
-        rollback::witness_as_leader(c);
+        rollback::update_witness_as_leader(c);
     }
     Ok(())
 }
@@ -215,8 +215,8 @@ fn prepare_synchronous_replication(c: &mut Cycle<'_>) -> Outcome<Option<String>>
     match prepared {
         Prepared::Done => Ok(None),
         // `/sync` changed after the election. Release the lock and hold a new election.
-        Prepared::Outdated if !c.state.sync.appointed => Ok(Some(race_again(c))),
-        Prepared::Outdated | Prepared::NotYet => postpone_promotion(c, PREPARE_AGAIN, POSTPONED).map(Some),
+        Prepared::Outdated if !c.state.sync.appointed => Ok(Some(restart_election(c))),
+        Prepared::Outdated | Prepared::NotYet => postpone_promotion(c, PREPARE_RETRY_INTERVAL, POSTPONED).map(Some),
     }
 }
 
@@ -224,7 +224,7 @@ fn prepare_synchronous_replication(c: &mut Cycle<'_>) -> Outcome<Option<String>>
 fn postpone_promotion(c: &mut Cycle<'_>, delay: Duration, line: &str) -> Outcome {
     replica::leave_former_upstream(c)?;
     c.wake_at(c.now.moment + delay);
-    Ok(c.noted(Rule::PromotePostponed, line))
+    Ok(c.note_status(Rule::PromotePostponed, line))
 }
 
 /// Starts the promotion task, which skips all timeline IDs up to and including `taken`.

@@ -32,7 +32,7 @@ pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     let eligible = successors::eligible(c, Some(&request), None)?;
     let healthy: Vec<_> = eligible.iter().filter(|name| c.state.fitness.peers.is_healthy(name)).cloned().collect();
     if healthy.is_empty() {
-        c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
+        c.note_status(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
         return Ok(());
     }
     // If the request names no candidate, the switchover also considers the logical slots when it chooses one.
@@ -40,9 +40,9 @@ pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
         request.candidate = requests::best_candidate(c, &healthy);
     }
     let expected_revision = c.stored_request().map(|key| key.revision.clone());
-    if c.written(Ask::WriteFailover(request, expected_revision))? {
+    if c.try_write(Ask::WriteFailover(request, expected_revision))? {
         c.state.fitness.switchover_requested_at = Some(c.obs.cycle_started);
-        c.warned(Rule::DemoteTooSlow, format!("requesting a switchover: {why}"));
+        c.warn_status(Rule::DemoteTooSlow, format!("requesting a switchover: {why}"));
         c.wake_at(c.now.moment);
     }
     Ok(())

@@ -113,7 +113,7 @@ pub(super) fn decide(c: &mut Cycle<'_>, plan: &FollowPlan) -> Option<String> {
     let next = next_clone(c)?;
     let source = CloneSource { methods: next.methods, ..upstream::clone_source(c) };
     let line = c.start(Task::Reinitialize { reason: next.reason, source, follow: plan.clone() });
-    Some(c.noted(Rule::Rebuild, line))
+    Some(c.note_status(Rule::Rebuild, line))
 }
 
 /// Whether the server needs WAL from elsewhere and does not stream it.

@@ -84,7 +84,7 @@ pub(super) fn restorable_key(c: &Cycle<'_>) -> Option<SyncRecord> {
 /// may be released.
 pub(crate) fn restore_sync_key(c: &mut Cycle<'_>) -> Outcome<bool> {
     match restorable_key(c) {
-        Some(record) if record != c.view.sync.record => sync::put_back(c, &record),
+        Some(record) if record != c.view.sync.record => sync::restore_record(c, &record),
         _ => Ok(true),
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn nudge_if_upstream_is_back(c: &mut Cycle<'_>, plan: &FollowPlan) {
         let mut backoff = when_to_nudge(before.as_ref(), now);
         if backoff.is_due(now) {
             send_nudge(c, upstream, backoff);
-            backoff = backoff.done(now);
+            backoff = backoff.after_attempt(now);
         }
         c.wake_at(backoff.due());
         nudge = Some(backoff);
@@ -68,7 +68,7 @@ fn needs_nudge(c: &Cycle<'_>) -> bool {
 /// Wakes the startup process. If `backoff` shows that several nudges have had no effect, terminates the WAL receiver first.
 fn send_nudge(c: &mut Cycle<'_>, upstream: &Upstream, backoff: Backoff) {
     c.info(format!("Waking up the startup process of PostgreSQL: {} is running and this node is not streaming from it", upstream.name));
-    if backoff.pause() >= RECEIVER_TIMEOUT {
+    if backoff.delay() >= RECEIVER_TIMEOUT {
         c.push(Command::EndWalReceiver);
         // The upstream may also have abandoned the timeline that it sent, without a change of leader.
         c.arm_rewind_check();
@@ -81,6 +81,6 @@ fn when_to_nudge(before: Option<&UpstreamSeen>, now: Moment) -> Backoff {
     match before {
         Some(seen) if !seen.running => Backoff::at(now),
         Some(UpstreamSeen { nudge: Some(planned), .. }) => *planned,
-        _ => Backoff::after_a_pause(now),
+        _ => Backoff::after_initial_delay(now),
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn for_election(c: &mut Cycle<'_>) {
         return;
     }
     // Another member may still win without this node.
-    if c.free_for() < ELECTION_DURATION + c.cfg.primary_race_backoff() {
+    if c.lock_free_for() < ELECTION_DURATION + c.cfg.primary_race_backoff() {
         return;
     }
     let catches_up = matches!(c.interim_upstream, Some(InterimUpstream::Standby(_)));
@@ -97,7 +97,7 @@ fn blocks_first_commit(c: &Cycle<'_>) -> bool {
 /// Whether this standby has been disconnected from its running upstream for so long that the other standbys should have connected.
 fn have_others_had_time_to_connect(c: &Cycle<'_>) -> bool {
     let Some(upstream) = &c.state.replication.upstream else { return false };
-    upstream.nudge.is_some_and(|nudge| nudge.pause() >= RECONNECTION_TIME)
+    upstream.nudge.is_some_and(|nudge| nudge.delay() >= RECONNECTION_TIME)
 }
 
 /// Whether `member` streams `timeline` and may become a synchronous standby.

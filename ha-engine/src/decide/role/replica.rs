@@ -11,7 +11,7 @@ use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Task};
 use crate::decide::state::memory::RewindState;
-use crate::decide::upstream::{Follower, Node, awaits_promotion, plan, plan_nobody, plan_of_remote, recovery_diff};
+use crate::decide::upstream::{Follower, Node, awaits_promotion, plan, plan_of_remote, plan_without_upstream, recovery_diff};
 use crate::settings::StandbyCluster;
 use crate::types::observation::{DataDir, Monitor, RunningTask, TaskKind};
 use crate::types::server::{CallbackEvent, FollowPlan, RecoveryDiff};
@@ -81,7 +81,7 @@ fn leave_unchanged_while_paused(c: &mut Cycle<'_>) -> Option<String> {
     }
     if c.is_primary() {
         c.set_role(Role::Primary);
-        return Some(c.noted(Rule::DemotePaused, "continue to run as primary without lock"));
+        return Some(c.note_status(Rule::DemotePaused, "continue to run as primary without lock"));
     }
     // An operator has promoted this server, and may be stopping it.
     let has_primary_data = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, .. });
@@ -92,7 +92,7 @@ fn leave_unchanged_while_paused(c: &mut Cycle<'_>) -> Option<String> {
         c.set_role(Role::Replica);
     }
     // Without a node to follow, the standby keeps its current upstream.
-    if matches!(Follower::in_cycle(c).node(&c.view), Node::Nobody) {
+    if matches!(Follower::in_cycle(c).node(&c.view), Node::NoUpstream) {
         return Some(format!("no action. I am ({})", c.me()));
     }
     None
@@ -107,7 +107,7 @@ fn demote_primary(c: &mut Cycle<'_>, line: &str) -> String {
     c.arm_rewind_check();
     c.state.lock.lease = None;
     c.push(Command::Demote(DemoteKind::ImmediateNoLock));
-    c.noted(Rule::DemoteNoLock, line)
+    c.note_status(Rule::DemoteNoLock, line)
 }
 
 /// Whether the remote cluster of a standby cluster has moved to a timeline that the standby leader has not seen. This node then has the
@@ -146,7 +146,7 @@ fn choose_plan(c: &mut Cycle<'_>) -> Option<FollowPlan> {
     match interim_upstream {
         Some(InterimUpstream::Current) => None,
         // That standby may have no slot for this node.
-        Some(InterimUpstream::Standby(source)) => Some(FollowPlan { upstream: Some(source), ..plan_nobody() }),
+        Some(InterimUpstream::Standby(source)) => Some(FollowPlan { upstream: Some(source), ..plan_without_upstream() }),
         None => Some(plan(c)),
     }
 }
@@ -224,8 +224,8 @@ pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
         return Ok(());
     }
     // Disconnecting is not worth a restart.
-    if recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
-        c.push(Command::FollowByReload(plan_nobody()));
+    if recovery_diff(c, &plan_without_upstream())? == RecoveryDiff::Reload {
+        c.push(Command::FollowByReload(plan_without_upstream()));
     }
     Ok(())
 }
@@ -284,7 +284,7 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     // A leader that is still a standby has yet to begin its own timeline, so an equal ID matters only on a primary.
     let is_primary_on_same_id = order == Some(Ordering::Equal) && leader.record.role() == Some(Role::Primary);
     let is_leader_not_newer = is_leader_older || is_primary_on_same_id;
-    let may_collide = plan.upstream.is_some() && shared_timeline::is_in_doubt(c, &leader.name, own_timeline);
+    let may_collide = plan.upstream.is_some() && shared_timeline::may_have_id_collision(c, &leader.name, own_timeline);
     if !is_leader_not_newer && !may_collide {
         return Ok(None);
     }
@@ -320,7 +320,7 @@ fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<Strin
     }
     let Some(upstream) = &plan.upstream else { return Ok(None) };
     let upstream = MemberName::from(upstream.name.as_str());
-    if !shared_timeline::is_in_doubt(c, &upstream, c.own_timeline()?) {
+    if !shared_timeline::may_have_id_collision(c, &upstream, c.own_timeline()?) {
         return Ok(None);
     }
     wait_for_comparison(c, &upstream, "the timelines cannot be compared until the cluster has a leader")
@@ -328,7 +328,7 @@ fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<Strin
 
 fn wait_for_comparison(c: &mut Cycle<'_>, leader: &MemberName, reason: &str) -> Outcome<Option<String>> {
     leave_former_upstream(c)?;
-    Ok(Some(c.noted(Rule::FollowWaits, format!("not following {leader} yet: {reason}"))))
+    Ok(Some(c.note_status(Rule::FollowWaits, format!("not following {leader} yet: {reason}"))))
 }
 
 /// Follows the leader. Runs while another node holds the lock.

@@ -10,7 +10,7 @@ use crate::decide::election::facts::exceeds_lag;
 use crate::decide::election::{fetch, incumbent, race, rollback, stray};
 use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::limits::RACE_AGAIN;
+use crate::decide::limits::ELECTION_RETRY_INTERVAL;
 use crate::decide::state::action::{Ask, Command, DemoteKind, Reload};
 use crate::decide::state::memory::Fetch;
 use crate::decide::state::reason::Reason;
@@ -76,7 +76,7 @@ fn after_lost_election(c: &mut Cycle<'_>) -> Outcome {
         return replica::follow(c, FETCHING, FETCHING, false);
     }
     if !c.paused() {
-        c.wake_at(c.now.moment + RACE_AGAIN);
+        c.wake_at(c.now.moment + ELECTION_RETRY_INTERVAL);
     }
     replay::for_election(c);
     if expects_another_leader(c) {
@@ -141,7 +141,7 @@ struct Premises {
 
 impl Premises {
     fn of(c: &Cycle<'_>) -> Self {
-        Self { timeline: stated_timeline(&c.view), lags: is_lagging(c), outside_failsafe: failsafe::is_unasked(c, c.me()) }
+        Self { timeline: stated_timeline(&c.view), lags: is_lagging(c), outside_failsafe: failsafe::may_be_bypassed(c, c.me()) }
     }
 }
 
@@ -195,7 +195,7 @@ fn consume_failover_request(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.paused() && may_keep_candidate {
         c.info("Updating failover key after acquiring leader lock...");
         let remaining = FailoverRequest { leader: None, ..request.clone() };
-        c.written(Ask::WriteFailover(remaining, Some(key.revision.clone())))?;
+        c.try_write(Ask::WriteFailover(remaining, Some(key.revision.clone())))?;
     } else if !request.is_empty() {
         c.info("Cleaning up failover key after acquiring leader lock...");
         c.clean_failover(false)?;
@@ -230,7 +230,7 @@ fn step_down_if_outdated(c: &mut Cycle<'_>, elected_by: &ElectionInputs) -> Outc
     // A standby has accepted no writes, so it only has to release the lock.
     if !c.is_primary() {
         if sync_changed {
-            return Ok(Some(leader::race_again(c)));
+            return Ok(Some(leader::restart_election(c)));
         }
         let why = "another leader wrote to the store after the election";
         return Ok(Some(leader::release_before_promotion(c, Rule::PromotePostponed, why)));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dcs_core::model::{FailoverRequest, Member, MemberName};
 
-use super::desired::{Wanted, is_withdrawn, told};
+use super::desired::{Wanted, is_withdrawn, published_position};
 use super::permanent::{is_logical, permanent};
 use crate::decide::cycle::Cycle;
 use crate::decide::journal::{Record, Rule};
@@ -34,7 +34,7 @@ pub(crate) fn remember(c: &mut Cycle<'_>) {
     }
     let (configured, known) = (permanent(c.cfg), &mut c.state.logical.known);
     let is_logical = |name: &String| c.cfg.slots.get(name).is_some_and(is_logical);
-    known.retain(|name| is_logical(name) || configured.is_in_doubt(name));
+    known.retain(|name| is_logical(name) || configured.is_ambiguous(name));
     let published = super::published_logical_slots(&c.view, c.cfg);
     // A slot has no position while it is being created, and the creation may still fail.
     let local = c.obs.server.slots.iter().flatten().filter(|slot| slot.logical && slot.confirmed_flush_lsn.is_some());
@@ -43,7 +43,7 @@ pub(crate) fn remember(c: &mut Cycle<'_>) {
 }
 
 /// Records the slots of this primary, except the logical ones that `plan` drops.
-pub(super) fn see(c: &mut Cycle<'_>, seen: &[SlotObservation], plan: &SlotPlan) {
+pub(super) fn record_primary_slots(c: &mut Cycle<'_>, seen: &[SlotObservation], plan: &SlotPlan) {
     let server = c.is_primary().then_some(c.obs.server.postmaster);
     let (known_server, names) = &mut c.state.logical.seen_on_primary;
     if std::mem::replace(known_server, server) != server || server.is_none() {
@@ -95,7 +95,7 @@ pub(super) fn assess(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &Wante
     // A switchover may be waiting for this standby.
     let (now, lacks_wal) = (c.now.moment, !is_primary && conditions.values().any(|condition| *condition == SlotCondition::MissingWal));
     let check = lacks_wal.then(|| c.state.logical.next_wal_check.unwrap_or(Backoff::at(now)));
-    let check = check.map(|check| if check.is_due(now) { check.done(now) } else { check });
+    let check = check.map(|check| if check.is_due(now) { check.after_attempt(now) } else { check });
     check.inspect(|check| c.wake_at(check.due()));
     (c.state.logical.next_wal_check, c.state.logical.conditions) = (check, conditions);
 }
@@ -106,7 +106,7 @@ pub(super) fn drop_overtaken(c: &mut Cycle<'_>) {
     let (Monitor::Standby(standby), Some(end)) = (&c.obs.server.monitor, c.obs.server.monitor.lsn()) else { return };
     let mut plan = SlotPlan::default();
     for slot in c.obs.server.slots.iter().flatten().filter(|slot| slot.logical && c.state.logical.known.contains(&slot.name)) {
-        let why = match told(&c.view, &slot.name).max(slot.confirmed_flush_lsn) {
+        let why = match published_position(&c.view, &slot.name).max(slot.confirmed_flush_lsn) {
             _ if is_withdrawn(&c.view, &slot.name) && !slot.lost => "the last leader had no valid slot".to_owned(),
             Some(confirmed) if confirmed > end && !standby.replays_own_log => {
                 format!("its consumer has received changes up to {confirmed}, and this node's WAL ends at {end}")
@@ -167,7 +167,7 @@ pub(crate) fn prefer(c: &mut Cycle<'_>, request: &FailoverRequest, eligible: &[M
         return if keeps_waiting(c, request) { Preference::Wait } else { Preference::Refuse(reason) };
     }
     if best != SlotCondition::Usable {
-        c.warned(Rule::Effect, format!("logical consumers may get an error from the new leader: {reason}"));
+        c.warn_status(Rule::Effect, format!("logical consumers may get an error from the new leader: {reason}"));
     }
     preference
 }

@@ -12,7 +12,7 @@ use crate::types::slots::LogicalSlot;
 
 /// The properties of a node that determine its slots.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Site<'a> {
+pub(super) struct SlotHost<'a> {
     /// The node's name.
     pub(super) me: &'a MemberName,
     /// The node's tags.
@@ -36,7 +36,7 @@ pub(super) struct Desired {
 
 impl Desired {
     /// Whether `slot` is of this kind.
-    pub(super) fn is(&self, slot: &SlotObservation) -> bool {
+    pub(super) fn matches(&self, slot: &SlotObservation) -> bool {
         match &self.kind {
             Kind::Physical => !slot.logical,
             Kind::Logical { database, plugin } => {
@@ -77,7 +77,7 @@ fn logical_slot(name: &str, kind: &Kind) -> Option<LogicalSlot> {
 ///
 /// - its entry is invalid, or the configuration is too damaged to show whether it has one;
 /// - it is logical and so is its entry. A new database or plugin replaces it only once a slot of that kind could be created.
-pub(super) fn wanted_with(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView, seen: &[SlotObservation]) -> Wanted {
+pub(super) fn wanted_with(site: SlotHost<'_>, cfg: &GlobalConfig, view: &ClusterView, seen: &[SlotObservation]) -> Wanted {
     let (mut wanted, configured) = (wanted(site, cfg, view), permanent(cfg));
     wanted.is_incomplete = configured.is_unreadable;
     let may_decode = site.leads || slot_on_primary(site.me, site.tags, view).is_some();
@@ -85,21 +85,24 @@ pub(super) fn wanted_with(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView
         let (name, kind) = (&slot.name, Kind::of(slot));
         let entry = configured.slots.get(name).filter(|_| site.use_slots);
         let is_published = view.status.slots.as_ref().is_some_and(|slots| slots.contains_key(name));
-        let is_in_doubt = configured.is_in_doubt(name) || (configured.is_unreadable && !site.use_slots);
+        let is_in_doubt = configured.is_ambiguous(name) || (configured.is_unreadable && !site.use_slots);
         let stays_logical = slot.logical && matches!(entry, Some(Kind::Logical { .. }));
         let is_held = stays_logical || (is_in_doubt && (is_published || cfg.slots.contains_key(name)));
-        if !is_held || wanted.slots.get(name).is_some_and(|desired| desired.is(slot)) {
+        if !is_held || wanted.slots.get(name).is_some_and(|desired| desired.matches(slot)) {
             continue;
         }
         wanted.replacements.extend(entry.filter(|entry| stays_logical && **entry != kind).and_then(|entry| logical_slot(name, entry)));
-        wanted.slots.insert(name.clone(), Desired { kind, active: (!slot.logical).then_some(site.leads), feedback: told(view, name) });
+        wanted.slots.insert(
+            name.clone(),
+            Desired { kind, active: (!slot.logical).then_some(site.leads), feedback: published_position(view, name) },
+        );
         wanted.held.insert(name.clone());
     }
     wanted
 }
 
 /// Returns the slots that should exist on `site`.
-pub(super) fn wanted(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) -> Wanted {
+pub(super) fn wanted(site: SlotHost<'_>, cfg: &GlobalConfig, view: &ClusterView) -> Wanted {
     let mut wanted = Wanted::default();
     if !site.use_slots {
         return wanted;
@@ -114,7 +117,7 @@ pub(super) fn wanted(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) -> 
 }
 
 /// Whether `member` is expected to stream from `site`.
-fn streams_from(site: Site<'_>, member: &Member, view: &ClusterView) -> bool {
+fn streams_from(site: SlotHost<'_>, member: &Member, view: &ClusterView) -> bool {
     let me = site.me.as_str();
     match member.record.tags.replicatefrom() {
         Some(name) if name == me => site.leads || view.leader_name() != Some(&member.name),
@@ -123,7 +126,7 @@ fn streams_from(site: Site<'_>, member: &Member, view: &ClusterView) -> bool {
     }
 }
 
-fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) {
+fn add_members(wanted: &mut Wanted, site: SlotHost<'_>, cfg: &GlobalConfig, view: &ClusterView) {
     let keep_all = !cfg.member_slots_ttl.is_zero();
     // Patroni before 4.0 does not publish the positions of member slots.
     let leader_is_old = view
@@ -143,7 +146,8 @@ fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &C
         owners.entry(name.clone()).or_default().push(member.name.as_str());
         // The slot on the leader does not advance while its consumer streams from another node.
         let member_position = member.record.xlog_location.filter(|_| upstream.is_some() || leader_is_old);
-        let desired = Desired { kind: Kind::Physical, active: Some(active), feedback: told(view, &name).max(member_position) };
+        let desired =
+            Desired { kind: Kind::Physical, active: Some(active), feedback: published_position(view, &name).max(member_position) };
         wanted
             .slots
             .entry(name)
@@ -169,18 +173,18 @@ pub(super) fn is_withdrawn(view: &ClusterView, name: &str) -> bool {
 }
 
 /// Returns the position that the leader has published for the slot `name`.
-pub(super) fn told(view: &ClusterView, name: &str) -> Option<Lsn> {
+pub(super) fn published_position(view: &ClusterView, name: &str) -> Option<Lsn> {
     view.status.slots.as_ref()?.get(name).copied().filter(|lsn| !lsn.is_zero())
 }
 
-fn add_retained(wanted: &mut Wanted, site: Site<'_>, view: &ClusterView) {
+fn add_retained(wanted: &mut Wanted, site: SlotHost<'_>, view: &ClusterView) {
     let own_slot = slot_name_from_member(site.me.as_str());
     for name in view.status.retain_slots.iter().filter(|name| **name != own_slot && is_valid_name(name)) {
         wanted.slots.entry(name.clone()).or_insert(Desired { kind: Kind::Physical, active: None, feedback: None });
     }
 }
 
-fn add_permanent(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) {
+fn add_permanent(wanted: &mut Wanted, site: SlotHost<'_>, cfg: &GlobalConfig, view: &ClusterView) {
     let own_slot = slot_name_from_member(site.me.as_str());
     let cascading: BTreeMap<String, Option<Lsn>> = view
         .members
@@ -200,16 +204,16 @@ fn add_permanent(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: 
                 }
                 let cascade = cascading.get(&name);
                 let active = Some(site.leads && cascade.is_none());
-                let feedback = told(view, &name).max(cascade.copied().flatten());
+                let feedback = published_position(view, &name).max(cascade.copied().flatten());
                 wanted.slots.entry(name).or_insert(Desired { kind, active, feedback });
             }
             Kind::Logical { .. } if !may_decode => {}
             Kind::Logical { .. } if wanted.slots.contains_key(&name) => wanted.errors.push(format!(
                 "Permanent logical replication slot {{'{name}': {}}} is conflicting with physical replication slot for cluster member",
-                kind.shown()
+                kind.log_text()
             )),
             Kind::Logical { .. } => {
-                let feedback = told(view, &name);
+                let feedback = published_position(view, &name);
                 wanted.slots.insert(name, Desired { kind, active: None, feedback });
             }
         }

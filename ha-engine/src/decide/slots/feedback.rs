@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use dcs_core::model::{ClusterView, MemberName, Tags};
 
-use super::desired::{Site, slot_on_primary, wanted};
+use super::desired::{SlotHost, slot_on_primary, wanted};
 use super::permanent::Kind;
 use crate::settings::GlobalConfig;
 
@@ -27,7 +27,7 @@ fn is_needed_by<'v>(
     if !seen.insert(me) || slot_on_primary(me, tags, view).is_none() {
         return false;
     }
-    let as_replica = Site { me, tags, use_slots: true, leads: false };
+    let as_replica = SlotHost { me, tags, use_slots: true, leads: false };
     let decodes = wanted(as_replica, cfg, view).slots.values().any(|slot| matches!(slot.kind, Kind::Logical { .. }));
     let feeds = |name: &MemberName, tags: &Tags| tags.replicatefrom() == Some(me.as_str()) && Some(name) != view.leader_name();
     decodes

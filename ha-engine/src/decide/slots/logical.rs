@@ -24,7 +24,7 @@ use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork};
 const MAX_REPLACEMENT_DELAY: Duration = Duration::from_secs(60);
 
 /// Plans the work on the logical slots among `seen`. Returns the background work, and the slots to copy from the leader.
-pub(super) fn look_after(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &Wanted) -> (LogicalWork, Vec<LogicalSlot>) {
+pub(super) fn plan_work(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &Wanted) -> (LogicalWork, Vec<LogicalSlot>) {
     let (obs, now) = (c.obs, c.now.moment);
     let (mut work, mut copy) = (LogicalWork::default(), Vec::new());
     let existing = |slot: &LogicalSlot| seen.iter().find(|found| found.name == slot.name);
@@ -70,7 +70,7 @@ pub(super) fn look_after(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &W
     let next = &mut c.state.logical.next_replacement;
     next.take_if(|_| wanted.replacements.is_empty());
     if !wanted.replacements.is_empty() && next.is_none_or(|next| next.is_due(now)) {
-        *next = Some(next.unwrap_or(Backoff::at(now)).done_within(now, MAX_REPLACEMENT_DELAY));
+        *next = Some(next.unwrap_or(Backoff::at(now)).after_attempt_capped(now, MAX_REPLACEMENT_DELAY));
         copy.extend(wanted.replacements.iter().cloned());
     }
     (work, copy)

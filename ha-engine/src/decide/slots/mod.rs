@@ -70,7 +70,7 @@ pub(super) fn enforce_feedback(c: &mut Cycle<'_>) {
         return;
     }
     let configured = permanent::permanent(c.cfg);
-    let holds_slots = c.state.logical.known.iter().any(|name| configured.is_unreadable || configured.is_in_doubt(name));
+    let holds_slots = c.state.logical.known.iter().any(|name| configured.is_unreadable || configured.is_ambiguous(name));
     let needed = feedback::is_needed(c.me(), &c.obs.tags, c.obs.use_slots, c.cfg, &c.view)
         || (holds_slots && (c.state.slots.enforces_feedback || !c.obs.tags.nofailover()));
     if c.state.slots.enforces_feedback != needed {
@@ -88,13 +88,13 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     if c.view.config.is_none() {
         return Vec::new();
     }
-    let mut wanted = desired::wanted_with(plan::site(c.obs), c.cfg, &c.view, seen);
+    let mut wanted = desired::wanted_with(plan::slot_host(c.obs), c.cfg, &c.view, seen);
     archive::add(c, seen, &mut wanted);
     let mut plan = plan::plan(c.obs, c.cfg, &c.view, seen, &wanted);
     let inventory = &mut c.state.slot_inventory;
-    inventory.see(c.obs.server.postmaster, seen);
+    inventory.observe(c.obs.server.postmaster, seen);
     let members = c.view.members.iter().map(|member| slot_name_from_member(member.name.as_str()));
-    inventory.see_members(members.chain(c.view.status.retain_slots.iter().cloned()), seen);
+    inventory.observe_members(members.chain(c.view.status.retain_slots.iter().cloned()), seen);
     let is_obsolete = |name: &str| inventory.may_drop(name) && (!wanted.is_incomplete || inventory.is_of_member(name));
     plan.drop.retain(|drop| wanted.slots.contains_key(&drop.name) || drop.name == ARCHIVE_SLOT || is_obsolete(&drop.name));
     inventory.keep(wanted.slots.keys().chain(plan.drop.iter().map(|drop| &drop.name)).cloned());
@@ -105,8 +105,8 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
         let reason = format!("Dropping the leftover failover slot '{name}', so that PostgreSQL can synchronize it from the primary");
         plan.drop.push(SlotDrop { name: name.clone(), severity: Severity::Info, reason });
     }
-    continuity::see(c, seen, &plan);
-    let (work, copy) = logical::look_after(c, seen, &wanted);
+    continuity::record_primary_slots(c, seen, &plan);
+    let (work, copy) = logical::plan_work(c, seen, &wanted);
     continuity::assess(c, seen, &wanted);
     // Creating the archive slot triggers no new inventory, because Patroni would take none.
     if plan.create.iter().any(|name| name != ARCHIVE_SLOT) || !work.create.is_empty() {

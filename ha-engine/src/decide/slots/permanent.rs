@@ -32,7 +32,7 @@ impl Kind {
     }
 
     /// Formats the kind for log lines.
-    pub(super) fn shown(&self) -> String {
+    pub(super) fn log_text(&self) -> String {
         match self {
             Self::Physical => "{'type': 'physical'}".to_owned(),
             Self::Logical { database, plugin } => format!("{{'type': 'logical', 'database': '{database}', 'plugin': '{plugin}'}}"),
@@ -55,7 +55,7 @@ pub(super) struct Permanent {
 
 impl Permanent {
     /// Whether the configuration is ambiguous about the slot `name`. An existing slot is then left unchanged.
-    pub(super) fn is_in_doubt(&self, name: &str) -> bool {
+    pub(super) fn is_ambiguous(&self, name: &str) -> bool {
         self.ambiguous.contains(name) || (self.is_unreadable && !self.slots.contains_key(name))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::model::{ClusterView, Lsn, Role};
 
-use super::desired::{Desired, Site, Wanted, is_withdrawn};
+use super::desired::{Desired, SlotHost, Wanted, is_withdrawn};
 use super::permanent::Kind;
 use crate::settings::{GlobalConfig, is_ignored_slot};
 use crate::types::observation::{Monitor, Observation, SlotObservation};
@@ -13,10 +13,10 @@ use crate::types::slots::SlotPlan;
 use crate::types::wal::ARCHIVE_SLOT;
 
 /// Returns the properties of this node that determine its slots.
-pub(super) fn site(obs: &Observation) -> Site<'_> {
+pub(super) fn slot_host(obs: &Observation) -> SlotHost<'_> {
     // A lock holder that is not being promoted yet serves only its own cascade.
     let leads = obs.server.is_primary() || matches!(obs.server.role, Role::Promoted | Role::StandbyLeader);
-    Site { me: &obs.me, tags: &obs.tags, use_slots: obs.use_slots, leads }
+    SlotHost { me: &obs.me, tags: &obs.tags, use_slots: obs.use_slots, leads }
 }
 
 /// Plans changes to the physical slots among `seen`, and drops unwanted slots.
@@ -43,18 +43,18 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
             }
             None => {}
             // This copy would never advance, and its consumer may be ahead of the cluster's history.
-            Some(desired) if slot.logical && desired.is(slot) && follows && may_drop && is_withdrawn(view, &slot.name) => {
+            Some(desired) if slot.logical && desired.matches(slot) && follows && may_drop && is_withdrawn(view, &slot.name) => {
                 plan.drop(slot, Severity::Warning, format!("Dropping the logical slot '{}': the leader has no valid slot", slot.name));
             }
             // An invalid slot gives its consumer an error. Only a standby replaces it, with a copy of the leader's valid one.
-            Some(desired) if slot.lost && slot.logical && desired.is(slot) && !(follows && desired.feedback.is_some()) => {}
+            Some(desired) if slot.lost && slot.logical && desired.matches(slot) && !(follows && desired.feedback.is_some()) => {}
             Some(desired) if slot.lost && may_drop => {
                 plan.drop(slot, Severity::Info, format!("Trying to drop replication slot '{}' with wal_status=lost", slot.name));
                 plan.create_physical(&slot.name, desired);
             }
             Some(_) if slot.lost => {}
-            Some(desired) if !desired.is(slot) => {
-                let (from, to) = (Kind::of(slot).shown(), desired.kind.shown());
+            Some(desired) if !desired.matches(slot) => {
+                let (from, to) = (Kind::of(slot).log_text(), desired.kind.log_text());
                 let reason = format!("Trying to drop replication slot '{}' because value is changing from {from} to {to}", slot.name);
                 plan.drop(slot, Severity::Info, reason);
                 plan.create_physical(&slot.name, desired);
@@ -76,7 +76,7 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
 /// Returns the slots among `seen` that match their desired definition, by name.
 pub(super) fn matching<'s>(seen: &'s [SlotObservation], wanted: &Wanted) -> BTreeMap<&'s str, &'s SlotObservation> {
     seen.iter()
-        .filter(|slot| wanted.slots.get(&slot.name).is_some_and(|desired| desired.is(slot)))
+        .filter(|slot| wanted.slots.get(&slot.name).is_some_and(|desired| desired.matches(slot)))
         .map(|slot| (slot.name.as_str(), slot))
         .collect()
 }

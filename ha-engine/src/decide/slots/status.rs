@@ -8,7 +8,7 @@ use dcs_core::model::{ClusterView, Lsn, Status};
 
 use super::desired::wanted_with;
 use super::permanent::{Kind, permanent};
-use super::plan::{matching, site};
+use super::plan::{matching, slot_host};
 use crate::decide::state::memory::State;
 use crate::settings::GlobalConfig;
 use crate::types::observation::Observation;
@@ -24,7 +24,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
         status.retain_slots = view.status.retain_slots.clone();
         return (status, Vec::new());
     };
-    let wanted = wanted_with(site(obs), cfg, view, seen);
+    let wanted = wanted_with(slot_host(obs), cfg, view, seen);
     let own_slot = slot_name_from_member(obs.me.as_str());
     let mut slots: BTreeMap<String, Lsn> = matching(seen, &wanted)
         .into_iter()

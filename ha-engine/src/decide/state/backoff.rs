@@ -11,17 +11,17 @@ const INITIAL_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     due: Moment,
-    pause: Duration,
+    delay: Duration,
 }
 
 impl Backoff {
     /// Creates a backoff that is first due at `moment`.
     pub(crate) const fn at(moment: Moment) -> Self {
-        Self { due: moment, pause: INITIAL_DELAY }
+        Self { due: moment, delay: INITIAL_DELAY }
     }
 
     /// Creates a backoff that is first due after the initial delay.
-    pub(crate) fn after_a_pause(now: Moment) -> Self {
+    pub(crate) fn after_initial_delay(now: Moment) -> Self {
         Self::at(now + INITIAL_DELAY)
     }
 
@@ -35,17 +35,17 @@ impl Backoff {
     }
 
     /// Returns the delay that follows the next attempt.
-    pub(crate) const fn pause(self) -> Duration {
-        self.pause
+    pub(crate) const fn delay(self) -> Duration {
+        self.delay
     }
 
     /// Records an attempt at `now`.
-    pub(crate) fn done(self, now: Moment) -> Self {
-        self.done_within(now, Duration::MAX)
+    pub(crate) fn after_attempt(self, now: Moment) -> Self {
+        self.after_attempt_capped(now, Duration::MAX)
     }
 
     /// Like `done`, but limits the delay to `max_delay`.
-    pub(crate) fn done_within(self, now: Moment, max_delay: Duration) -> Self {
-        Self { due: now + self.pause, pause: self.pause.saturating_mul(2).min(max_delay) }
+    pub(crate) fn after_attempt_capped(self, now: Moment, max_delay: Duration) -> Self {
+        Self { due: now + self.delay, delay: self.delay.saturating_mul(2).min(max_delay) }
     }
 }

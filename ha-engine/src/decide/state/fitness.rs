@@ -20,7 +20,7 @@ pub(crate) struct Fitness {
     /// The number of consecutive promotions during which PostgreSQL crashed.
     pub(crate) crashed_promotions: u32,
     /// The time since which this node has held the lock without serving, and the time of its last progress.
-    pub(crate) unserved: Option<(Moment, Moment)>,
+    pub(crate) not_serving: Option<(Moment, Moment)>,
     pub(crate) position: Option<Lsn>,
     pub(crate) promotion: Option<Promotion>,
     /// The time since which a handover has been due.
@@ -32,7 +32,7 @@ pub(crate) struct Fitness {
 
 impl Fitness {
     /// Stores a health verdict, unless it applies to a postmaster other than the observed one.
-    pub(crate) fn see(&mut self, health: Health, observed: Postmaster, now: Moment) {
+    pub(crate) fn observe(&mut self, health: Health, observed: Postmaster, now: Moment) {
         let is_probed = matches!(observed, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
         if is_probed && self.health.is_failed() && !health.is_failed() && self.health.server == health.server {
             self.recovered_at = Some(now);
@@ -51,7 +51,7 @@ pub(crate) struct PeerHealth {
 }
 
 impl PeerHealth {
-    pub(crate) fn see(&mut self, verdicts: Option<BTreeMap<MemberName, Level>>, hang_timeout: Duration, now: Moment) {
+    pub(crate) fn observe(&mut self, verdicts: Option<BTreeMap<MemberName, Level>>, hang_timeout: Duration, now: Moment) {
         self.unhealthy_at.retain(|_, at| now < *at + hang_timeout);
         let unhealthy = verdicts.iter().flatten().filter(|(_, level)| **level != Level::Healthy);
         self.unhealthy_at.extend(unhealthy.map(|(name, _)| (name.clone(), now)));

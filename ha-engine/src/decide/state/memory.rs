@@ -154,7 +154,7 @@ pub(crate) struct Timelines {
     pub(crate) manual: ManualPromotion,
     /// Whether the branch point of this fork is known, and no leader has published a timeline since the fork began. The node then stays
     /// eligible: `/sync` and the votes show whether a later lock holder has acknowledged commits.
-    pub(crate) is_unsucceeded: bool,
+    pub(crate) has_no_successor: bool,
     /// Whether a leader has published a higher timeline than this standby's, so that no node can mistake a stray one for the newest.
     pub(crate) is_superseded: bool,
     /// The point at which this standby's timeline has left the leader's history.
@@ -340,7 +340,7 @@ impl SlotMemory {
     /// Records that the slots in `names` were copied, which required a restart.
     pub(crate) fn copied(&mut self, names: &[String], now: Moment) {
         for name in names {
-            let backoff = self.copies.get(name).copied().unwrap_or(Backoff::at(now)).done(now);
+            let backoff = self.copies.get(name).copied().unwrap_or(Backoff::at(now)).after_attempt(now);
             self.copies.insert(name.clone(), backoff);
         }
     }

@@ -11,12 +11,12 @@ use crate::settings::{EffectiveSettings, PostgresSettings};
 
 /// The range of the retry delay, which doubles after each failure.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pauses {
+pub(crate) struct RetryDelays {
     initial: Duration,
     max: Duration,
 }
 
-impl Pauses {
+impl RetryDelays {
     pub(crate) const CLONE: Self = Self { initial: Duration::from_secs(5), max: Duration::from_secs(5 * 60) };
 
     /// Shorter than for a clone, because a rewind is often postponed only briefly.
@@ -45,7 +45,7 @@ pub(crate) struct Retry {
 
 impl Retry {
     /// Ends the backoff if the leader or the settings have changed since the last attempt began. Returns whether they have.
-    pub(crate) fn see(&mut self, leader: Option<&MemberName>, settings: &EffectiveSettings) -> bool {
+    pub(crate) fn reset_if_changed(&mut self, leader: Option<&MemberName>, settings: &EffectiveSettings) -> bool {
         self.leader = leader.cloned();
         let Some(last) = &self.conditions else { return false };
         let has_same_settings =
@@ -67,7 +67,7 @@ impl Retry {
     }
 
     /// Records a failed attempt. The next one is not delayed if the conditions changed during the attempt.
-    pub(crate) fn fail(&mut self, delays: Pauses, now: Moment) {
+    pub(crate) fn fail(&mut self, delays: RetryDelays, now: Moment) {
         if self.conditions.is_none() {
             return;
         }
@@ -80,7 +80,7 @@ impl Retry {
     }
 
     /// Returns the end of the retry delay, or `None` if an attempt may begin.
-    pub(crate) fn paused_until(&self, now: Moment) -> Option<Moment> {
+    pub(crate) fn delayed_until(&self, now: Moment) -> Option<Moment> {
         self.due.filter(|due| now < *due)
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Marker {
     pub(crate) logical_slots: BTreeSet<String>,
     /// Whether an earlier release has recorded that it left no failsafe promise. The flag is never written, so that the next write removes
     /// it. Otherwise that release would trust it after a downgrade.
-    pub(crate) unpromised: bool,
+    pub(crate) has_legacy_promise_flag: bool,
 }
 
 impl Marker {
@@ -98,7 +98,7 @@ impl Marker {
             keeps_wal: value["keeps_wal"] == true,
             archive,
             logical_slots: slots.collect(),
-            unpromised: value["unpromised"] == true,
+            has_legacy_promise_flag: value["unpromised"] == true,
         })
     }
 }
@@ -149,7 +149,7 @@ impl Rollback {
 
     /// Updates the state from a loaded view. `before` is the last view that had a leader, and `reported` is whether the store client
     /// has detected a rollback. Returns the evidence of a new rollback.
-    pub(crate) fn see(
+    pub(crate) fn observe(
         &mut self,
         view: &ClusterView,
         before: Option<&ClusterView>,

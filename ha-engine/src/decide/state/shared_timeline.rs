@@ -15,18 +15,18 @@ pub(crate) struct SharedTimeline {
     pub(crate) members: BTreeSet<MemberName>,
     /// Whether every timeline ID is assumed to be unique.
     pub(crate) assumed: bool,
-    pub(crate) last_comparison: Compared,
+    pub(crate) last_comparison: ComparisonOutcome,
     /// The member from which the last conclusive comparison found this node diverged.
     pub(crate) diverged_from: Option<String>,
 }
 
 /// The outcome of a history comparison with the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Compared {
+pub(crate) enum ComparisonOutcome {
     /// The leader did not accept connections.
     #[default]
     Unreachable,
     /// The comparison failed although the leader accepts connections, for example because of a wrong rewind password.
     Refused,
-    Answered,
+    Completed,
 }

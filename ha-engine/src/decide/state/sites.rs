@@ -23,7 +23,7 @@ impl SiteState {
     }
 
     /// Updates the members' sites from `view`.
-    pub(crate) fn see(&mut self, view: &ClusterView) {
+    pub(crate) fn observe(&mut self, view: &ClusterView) {
         self.members.retain(|name, _| view.sync.lists_or_leads(&name.as_str().into()));
         for member in &view.members {
             let name = member.name.as_str().to_lowercase();

@@ -19,7 +19,7 @@ pub(crate) struct SlotInventory {
 
 impl SlotInventory {
     /// Takes the inventory if it is due or PostgreSQL has restarted.
-    pub(crate) fn see(&mut self, server: Postmaster, seen: &[SlotObservation]) {
+    pub(crate) fn observe(&mut self, server: Postmaster, seen: &[SlotObservation]) {
         if self.server.replace(server) != Some(server) {
             let exempt = std::mem::take(&mut self.exempt);
             self.names = seen.iter().map(|slot| slot.name.clone()).filter(|name| !exempt.contains(name)).collect();
@@ -27,12 +27,12 @@ impl SlotInventory {
     }
 
     /// Exempts the slots whose consumers a restart has disconnected. These slots are inactive until their consumers reconnect.
-    pub(crate) fn spare(&mut self, names: BTreeSet<String>) {
+    pub(crate) fn set_exempt(&mut self, names: BTreeSet<String>) {
         self.exempt = names;
     }
 
     /// Records which physical slots in `seen` belong to members. `names` are the members' slot names.
-    pub(crate) fn see_members(&mut self, names: impl Iterator<Item = String>, seen: &[SlotObservation]) {
+    pub(crate) fn observe_members(&mut self, names: impl Iterator<Item = String>, seen: &[SlotObservation]) {
         self.of_members.extend(names);
         self.of_members.retain(|name| seen.iter().any(|slot| !slot.logical && slot.name == *name));
     }

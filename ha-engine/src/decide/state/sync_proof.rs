@@ -34,7 +34,7 @@ pub(crate) enum Retention {
     Restart,
     /// Standbys that remain listed always stay proven. Tests use this to show that `Restart` is needed.
     #[cfg(test)]
-    Careless,
+    AlwaysKeep,
 }
 
 impl Retention {
@@ -98,7 +98,7 @@ impl Proof {
             proof.proven = match retention {
                 Retention::Keep if same_mode && waits_for_all => self.proven.intersection(&named),
                 #[cfg(test)]
-                Retention::Careless if same_mode => self.proven.intersection(&named),
+                Retention::AlwaysKeep if same_mode => self.proven.intersection(&named),
                 _ => Names::default(),
             };
         }

@@ -37,11 +37,11 @@ pub struct SyncWatch {
     /// The standbys whose proof is awaited.
     pub(crate) awaited: Names,
     /// The members that may become synchronous standbys.
-    pub(crate) able: Names,
+    pub(crate) eligible: Names,
     /// The members in `able` that were streaming at the time of the decision.
     pub(crate) streaming: Names,
     /// The disconnected standbys that commits wait for, each with the time when it was first missing.
-    pub(crate) gone: BTreeMap<String, Moment>,
+    pub(crate) disconnected_since: BTreeMap<String, Moment>,
     /// The names that an outside receiver is known to use.
     pub(crate) distrusted: Names,
     /// Whether strict mode has no eligible standby. Waiting commits are then expected, and do not wake the loop.
@@ -62,8 +62,8 @@ impl SyncWatch {
     /// Processes a sample. Returns whether a cycle should run now.
     pub fn look(&mut self, sample: &SyncSample, now: Moment) -> bool {
         let streams = |name: &str| sample.walsender(name).is_some();
-        self.waits.see(sample, now);
-        if !self.waits.stalled(sample, &self.able, self.limit_without_replacement, now).is_empty() {
+        self.waits.observe(sample, now);
+        if !self.waits.stalled(sample, &self.eligible, self.limit_without_replacement, now).is_empty() {
             return true;
         }
         // The value was changed externally, or has just taken effect.
@@ -71,11 +71,11 @@ impl SyncWatch {
             return true;
         }
         let has_connected = |name: &str| streams(name) && !self.streaming.contains(name);
-        if self.able.iter().any(|name| has_connected(name.as_str())) {
+        if self.eligible.iter().any(|name| has_connected(name.as_str())) {
             return true;
         }
         let Ok(names) = StandbyNames::parse(&sample.names) else { return false };
-        let is_suspect = |name: &str| !self.distrusted.contains(name) && walsenders::doubt(sample, name).is_some();
+        let is_suspect = |name: &str| !self.distrusted.contains(name) && walsenders::distrust_reason(sample, name).is_some();
         if self.record.standbys.iter().any(|name| is_suspect(name.as_str())) {
             return true;
         }
@@ -84,11 +84,13 @@ impl SyncWatch {
         if !self.awaited.is_empty() && self.proof.would_grow(&evidence, &self.awaited) {
             return true;
         }
-        self.gone.retain(|name, _| !streams(name));
+        self.disconnected_since.retain(|name, _| !streams(name));
         for name in names.named().iter().filter(|name| !streams(name.as_str())) {
-            self.gone.entry(name.as_str().to_lowercase()).or_insert(now);
+            self.disconnected_since.entry(name.as_str().to_lowercase()).or_insert(now);
         }
-        sample.commits_wait && !self.blocked && self.gone.values().any(|since| now.saturating_since(*since) >= DISCONNECT_GRACE)
+        sample.commits_wait
+            && !self.blocked
+            && self.disconnected_since.values().any(|since| now.saturating_since(*since) >= DISCONNECT_GRACE)
     }
 }
 
@@ -117,9 +119,9 @@ mod tests {
             text: sample.names.clone(),
             proof: Proof::default().after(&evidence, Retention::Keep).0,
             awaited: names(awaited),
-            able: names("b c"),
+            eligible: names("b c"),
             streaming: sample.walsenders.iter().map(|sender| MemberName::from(sender.application_name.as_str())).collect(),
-            gone: BTreeMap::new(),
+            disconnected_since: BTreeMap::new(),
             distrusted: Names::default(),
             blocked: false,
             waits: Waits::default(),

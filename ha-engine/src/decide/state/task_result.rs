@@ -28,7 +28,7 @@ pub(crate) enum TaskResult {
 
 impl TaskResult {
     /// Returns the result as journal text.
-    pub(crate) fn in_words(&self) -> String {
+    pub(crate) fn journal_text(&self) -> String {
         let done = |done: &bool| if *done { "done" } else { "failed" };
         match self {
             Self::Bootstrap(ok)

@@ -28,7 +28,7 @@ pub(crate) struct Archive {
     /// Whether this agent's last promotion was a failover.
     pub(crate) after_failover: bool,
     /// The postmaster for which archive work was last requested.
-    pub(crate) asked: Option<Postmaster>,
+    pub(crate) requested_for: Option<Postmaster>,
     /// The postmaster whose `archive_mode` is not `on`.
     pub(crate) off_for: Option<Postmaster>,
     /// Whether the last report came from a primary, and the number of pending files in that report.

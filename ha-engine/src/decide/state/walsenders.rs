@@ -32,7 +32,7 @@ pub(crate) struct Receivers {
 }
 
 /// Returns the reason why the standby `name` cannot be trusted, based on `sample` alone.
-pub(crate) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
+pub(crate) fn distrust_reason(sample: &SyncSample, name: &str) -> Option<&'static str> {
     let mut senders = sample.walsenders.iter().filter(|sender| sender.application_name.to_lowercase() == name.to_lowercase());
     let first = senders.next()?;
     if senders.next().is_some() {
@@ -52,7 +52,7 @@ fn received(sender: &Walsender, sample: &SyncSample) -> Option<Lsn> {
 pub(crate) struct Waits(BTreeMap<String, (Lsn, Moment)>);
 
 impl Waits {
-    pub(crate) fn see(&mut self, sample: &SyncSample, now: Moment) {
+    pub(crate) fn observe(&mut self, sample: &SyncSample, now: Moment) {
         let before = std::mem::take(&mut self.0);
         for sender in sample.walsenders.iter().filter(|_| sample.commits_wait) {
             let Some(position) = received(sender, sample).filter(|position| *position < sample.flushed) else { continue };

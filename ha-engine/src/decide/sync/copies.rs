@@ -23,8 +23,8 @@ use crate::types::observation::Monitor;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Determines whether this node's listing in `/sync` applies to its data. Runs before every election.
-pub(in crate::decide) fn settle(c: &mut Cycle<'_>) -> Outcome<()> {
-    c.state.replication.sync_applies = !c.obs.server.copied || (has_all_commits(c)? && c.written(Ask::ClaimData)?);
+pub(in crate::decide) fn check_listing(c: &mut Cycle<'_>) -> Outcome<()> {
+    c.state.replication.sync_applies = !c.obs.server.copied || (has_all_commits(c)? && c.try_write(Ask::ClaimData)?);
     if c.state.replication.sync_applies {
         c.state.replication.copy_goal = None;
     }
@@ -33,7 +33,7 @@ pub(in crate::decide) fn settle(c: &mut Cycle<'_>) -> Outcome<()> {
 
 /// Marks the listing as applicable if the data is not a clone, which needs no store. A new agent that cannot reach the store would
 /// otherwise withhold its position.
-pub(in crate::decide) fn settle_without_store(c: &mut Cycle<'_>) {
+pub(in crate::decide) fn check_listing_without_store(c: &mut Cycle<'_>) {
     let is_running_standby = c.obs.task.is_none() && matches!(c.obs.server.monitor, Monitor::Standby(_));
     if is_running_standby && !c.obs.server.copied {
         c.state.replication.sync_applies = true;

@@ -34,7 +34,7 @@ struct Candidate<'a> {
 }
 
 /// Returns the members that may be synchronous: those other than `me` that are running and not tagged `nosync`.
-pub(crate) fn may_have_duty<'a>(members: &'a [Member], me: &MemberName) -> impl Iterator<Item = &'a Member> {
+pub(crate) fn sync_candidates<'a>(members: &'a [Member], me: &MemberName) -> impl Iterator<Item = &'a Member> {
     let me = me.clone();
     // PostgreSQL reads the name `*` as any standby, quoted or not.
     members
@@ -51,7 +51,7 @@ pub(crate) fn may_be_needed_for_commits(members: &[Member], global: &GlobalConfi
         SyncMode::Off => false,
         // The count includes the next leader.
         SyncMode::On if !global.synchronous_mode_strict && !global.needs_second_site() => {
-            may_have_duty(members, me).filter(streams_directly).count() <= global.synchronous_node_count as usize
+            sync_candidates(members, me).filter(streams_directly).count() <= global.synchronous_node_count as usize
         }
         SyncMode::On | SyncMode::Quorum => true,
     }
@@ -79,7 +79,7 @@ fn should_cascade(eligible: &[&Member], sample: &SyncSample, member: &Member) ->
 
 /// Returns the standbys that should be synchronous, in order of preference.
 pub(crate) fn active(sample: &SyncSample, choice: &Choice<'_>) -> Names {
-    let eligible: Vec<&Member> = may_have_duty(choice.members, choice.me).collect();
+    let eligible: Vec<&Member> = sync_candidates(choice.members, choice.me).collect();
     let mut candidates: Vec<Candidate<'_>> = eligible
         .iter()
         .copied()

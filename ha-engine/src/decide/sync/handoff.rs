@@ -8,7 +8,7 @@
 
 use dcs_core::model::{ClusterView, Member, MemberName, Tags};
 
-use super::eligible::may_have_duty;
+use super::eligible::sync_candidates;
 use crate::settings::{GlobalConfig, SyncMode};
 
 /// Whether a standby's data survives the stop.
@@ -31,11 +31,11 @@ pub(crate) fn stays_listed(cfg: &GlobalConfig, view: &ClusterView, me: &MemberNa
         return false;
     }
     let may_replace = |member: &Member| view.leader_name() != Some(&member.name) && !member.record.tags.nostream();
-    !may_have_duty(&view.members, me).any(may_replace)
+    !sync_candidates(&view.members, me).any(may_replace)
 }
 
 /// Whether commits still wait for `me`, because the current leader lists it in `/sync`.
-pub(crate) fn has_duty(view: &ClusterView, me: &MemberName) -> bool {
+pub(crate) fn is_synchronous_standby(view: &ClusterView, me: &MemberName) -> bool {
     let is_from_current_leader = match (view.leader_name(), &view.sync.record.leader) {
         (Some(leader), Some(listed)) => listed.same_as_standby(leader.as_str()),
         _ => false,
@@ -49,7 +49,7 @@ pub(crate) fn may_be_needed(view: &ClusterView, me: &MemberName) -> bool {
 }
 
 /// Returns the tags of a node that is leaving the synchronous set.
-pub(crate) fn off_duty(tags: &Tags) -> Tags {
+pub(crate) fn with_nosync_tags(tags: &Tags) -> Tags {
     let mut tags = tags.clone();
     tags.0.insert("nosync".to_owned(), true.into());
     tags.0.insert("sync_priority".to_owned(), 0.into());
@@ -92,7 +92,7 @@ mod tests {
             ("/sync is not in use", view(Some("a"), None, &["b"]), false, false),
             ("damaged", damaged, false, true),
         ] {
-            assert_eq!((has_duty(&view, &me), may_be_needed(&view, &me)), (waits, needed), "{case}");
+            assert_eq!((is_synchronous_standby(&view, &me), may_be_needed(&view, &me)), (waits, needed), "{case}");
         }
     }
 
@@ -106,7 +106,7 @@ mod tests {
         assert!(!should_announce(&off, &Tags::default(), Some(&led), &me));
         assert!(!should_announce(&on, &nosync, Some(&led), &me));
         assert!(!should_announce(&on, &Tags::default(), Some(&view(Some("b"), None, &[])), &me));
-        let announced = off_duty(&Tags::default());
+        let announced = with_nosync_tags(&Tags::default());
         assert!(announced.nosync() && announced.sync_priority() == 0);
     }
 }

@@ -52,7 +52,7 @@ use std::collections::BTreeMap;
 use dcs_core::Moment;
 use dcs_core::model::{Member, MemberName, Revision, Role, SyncRecord};
 
-pub(crate) use self::eligible::{may_be_needed_for_commits, may_have_duty};
+pub(crate) use self::eligible::{may_be_needed_for_commits, sync_candidates};
 use super::cycle::{Cycle, Interrupt, Outcome};
 use super::journal::{Record, Rule};
 use super::state::action::{Answer, Ask, Command, SyncWrite};
@@ -71,7 +71,7 @@ const MAX_CHANGES: u32 = 12;
 
 /// The configured synchronous replication settings.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct SyncSettings {
     /// Named standbys or a quorum.
     pub(crate) mode: SyncMode,
     /// Whether commits wait even if no standby is available.
@@ -82,7 +82,7 @@ pub(crate) struct Wanted {
     pub(crate) maximum_lag: i64,
 }
 
-impl Wanted {
+impl SyncSettings {
     fn of(cfg: &GlobalConfig) -> Self {
         Self {
             mode: cfg.synchronous_mode,
@@ -95,11 +95,11 @@ impl Wanted {
 
 /// The inputs of one step: `/sync`, the server sample, and the known state of the standbys.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Scene<'a> {
+pub(crate) struct StepInput<'a> {
     /// This node, the primary.
     pub(crate) me: &'a MemberName,
     pub(crate) members: &'a [Member],
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: SyncSettings,
     /// The contents of `/sync`.
     pub(crate) record: &'a SyncRecord,
     /// The server's current replication state.
@@ -122,7 +122,7 @@ pub(crate) enum Next {
 
 /// The result of evaluating one step.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Move {
+pub(crate) struct StepResult {
     /// The updated proof state.
     pub(crate) proof: Proof,
     /// Whether a new barrier was set. Idle standbys need a WAL record to reach it.
@@ -133,8 +133,8 @@ pub(crate) struct Move {
 }
 
 /// Returns the next step. `retention` is [`Retention::of`] the mode.
-pub(crate) fn next_move(scene: &Scene<'_>, names: &StandbyNames, retention: Retention) -> Move {
-    let Scene { me, members, wanted, record, sample, .. } = *scene;
+pub(crate) fn next_step(scene: &StepInput<'_>, names: &StandbyNames, retention: Retention) -> StepResult {
+    let StepInput { me, members, wanted, record, sample, .. } = *scene;
     let listed: Names = record.standbys.iter().cloned().collect();
     let evidence = Evidence { sample, names, mode: wanted.mode, listed: &listed, quorum: record.quorum };
     let (proof, record_needed) = scene.proof.after(&evidence, retention);
@@ -144,10 +144,10 @@ pub(crate) fn next_move(scene: &Scene<'_>, names: &StandbyNames, retention: Rete
         SyncMode::Quorum => quorum_step(scene, names, &active, &proof),
         SyncMode::On | SyncMode::Off => named_step(scene, names, &active, &proof),
     });
-    Move { proof, record_needed, next, none_eligible: wanted.strict && active.is_empty() }
+    StepResult { proof, record_needed, next, none_eligible: wanted.strict && active.is_empty() }
 }
 
-fn named_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &Proof) -> Next {
+fn named_step(scene: &StepInput<'_>, names: &StandbyNames, active: &Names, proof: &Proof) -> Next {
     let is_sync = |name: &str| scene.sample.walsender(name).is_some_and(|sender| sender.sync == SyncWord::Sync);
     let confirmed: Names = active.intersection(proof.proven()).iter().filter(|name| is_sync(name.as_str())).cloned().collect();
     let state = on_mode::State { me: scene.me, record: scene.record, names, active, confirmed: &confirmed, strict: scene.wanted.strict };
@@ -159,8 +159,8 @@ fn named_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &P
     }
 }
 
-fn quorum_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &Proof) -> Next {
-    let Scene { me, record, wanted, .. } = *scene;
+fn quorum_step(scene: &StepInput<'_>, names: &StandbyNames, active: &Names, proof: &Proof) -> Next {
+    let StepInput { me, record, wanted, .. } = *scene;
     let (number, named) = (names.number_of_named(), names.named());
     if record.leader.is_none() {
         return Next::Write(record_of(me, 0, &Names::default()), None, Some("Enabled synchronous replication".to_owned()));
@@ -185,7 +185,7 @@ fn quorum_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &
     match transition {
         quorum::Transition::Goal => {
             // With no standbys, the value may still reflect an earlier setting of strict mode.
-            let without_standbys = promotion::names_of_nobody(SyncMode::Quorum, wanted.strict);
+            let without_standbys = promotion::names_without_standbys(SyncMode::Quorum, wanted.strict);
             let differs = active.is_empty() && StandbyNames::parse(&without_standbys).as_ref() != Ok(names);
             if differs { set_quorum_names(wanted, 0, active) } else { Next::Stop(Names::default()) }
         }
@@ -198,7 +198,7 @@ fn quorum_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &
     }
 }
 
-fn set_quorum_names(wanted: Wanted, number: usize, names: &Names) -> Next {
+fn set_quorum_names(wanted: SyncSettings, number: usize, names: &Names) -> Next {
     let minimum = usize::from(wanted.strict);
     let mut messages = vec![(Severity::Info, format!("Setting synchronous replication to {number} of {} ({names})", names.len()))];
     if number < minimum {
@@ -270,7 +270,7 @@ pub(super) fn is_unannounced(c: &Cycle<'_>) -> bool {
 /// Returns the new sample if the server has loaded the value.
 fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
     c.warn("commits wait until this primary has updated the /sync key");
-    let text = promotion::names_of_nobody(c.cfg.synchronous_mode, true);
+    let text = promotion::names_without_standbys(c.cfg.synchronous_mode, true);
     let answer = c.need(Ask::SetSynchronousNames { step: 0, text })?;
     (c.state.sync.decides_names, c.state.sync.proof) = (true, Proof::default());
     Ok(if let Answer::NamesSet { done: true, sample } = answer { sample.clone() } else { None })
@@ -337,7 +337,7 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
         return Ok(true);
     }
     let revision = c.view.sync.revision.clone();
-    if !c.written(Ask::DeleteSync(revision))? {
+    if !c.try_write(Ask::DeleteSync(revision))? {
         return Ok(false);
     }
     c.info("Disabled synchronous replication");
@@ -378,7 +378,7 @@ pub(super) enum Prepared {
 }
 
 /// Restores `record` in `/sync`, undoing the preparation of a promotion. Returns whether the write is known to have succeeded.
-pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> {
+pub(super) fn restore_record(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> {
     let (before, expected) = (c.view.sync.record.clone(), c.view.sync.revision.clone());
     let written = write_key(c, record, expected.as_ref())?.is_some();
     if written {
@@ -393,7 +393,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     // An elected node has every commit, and a named candidate is not required to. Mark the cloned data as valid before `/sync` lets this
     // node win alone.
     if !c.state.replication.sync_applies && c.obs.server.copied {
-        c.state.replication.sync_applies = c.written(Ask::ClaimData)?;
+        c.state.replication.sync_applies = c.try_write(Ask::ClaimData)?;
         if !c.state.replication.sync_applies {
             return Ok(Prepared::NotYet);
         }
@@ -455,7 +455,7 @@ pub(super) fn prepare_restart(c: &mut Cycle<'_>) -> Outcome<bool> {
 pub(super) fn begin(c: &mut Cycle<'_>) -> Outcome<()> {
     let mode = c.cfg.synchronous_mode;
     if mode != SyncMode::Off {
-        let text = promotion::names_of_nobody(mode, c.cfg.synchronous_mode_strict);
+        let text = promotion::names_without_standbys(mode, c.cfg.synchronous_mode_strict);
         c.state.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
     Ok(())
@@ -482,7 +482,7 @@ fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool
 
 /// Applies changes one at a time until none is left, or until the next cycle is due. Returns the standbys whose proof is pending.
 fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
-    let wanted = Wanted::of(c.cfg);
+    let wanted = SyncSettings::of(c.cfg);
     // On a slow store, loading the cluster and renewing the lock can use up a short `loop_wait` in every cycle.
     let until = c.obs.cycle_started + c.cfg.loop_wait.max(c.cfg.retry_timeout);
     let members = receivers::members(c);
@@ -494,7 +494,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
             c.warn(unparsable.to_string());
             StandbyNames::default()
         });
-        let scene = Scene {
+        let scene = StepInput {
             me: c.me(),
             members: &members,
             wanted,
@@ -503,7 +503,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
             proof: &c.state.sync.proof,
             extra: extra.as_ref(),
         };
-        let Move { proof, record_needed, next, none_eligible } = next_move(&scene, &names, Retention::of(wanted.mode));
+        let StepResult { proof, record_needed, next, none_eligible } = next_step(&scene, &names, Retention::of(wanted.mode));
         c.state.sync.proof = proof;
         if !std::mem::replace(&mut c.state.receivers.none_eligible, none_eligible) && none_eligible {
             // Alerts match on the second sentence, which is Patroni's.
@@ -560,8 +560,8 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
 
 /// Sets the conditions that trigger an early cycle.
 fn set_sync_watch(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
-    let able = stalls::able(c);
-    let streaming = able.iter().filter(|name| pass.sample.walsender(name.as_str()).is_some()).cloned().collect();
+    let eligible = stalls::available_candidates(c);
+    let streaming = eligible.iter().filter(|name| pass.sample.walsender(name.as_str()).is_some()).cloned().collect();
     c.sync_watch = Some(SyncWatch {
         since: c.now.moment,
         mode: c.cfg.synchronous_mode,
@@ -569,9 +569,9 @@ fn set_sync_watch(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
         text: pass.sample.names,
         proof: c.state.sync.proof.clone(),
         awaited,
-        able,
+        eligible,
         streaming,
-        gone: BTreeMap::new(),
+        disconnected_since: BTreeMap::new(),
         distrusted: c.state.receivers.distrusted.clone(),
         blocked: c.state.receivers.none_eligible,
         waits: c.state.stalls.waits.clone(),

@@ -19,7 +19,7 @@ pub(crate) struct Preparation {
 }
 
 /// Returns the `synchronous_standby_names` to use while there is no synchronous standby.
-pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
+pub(crate) fn names_without_standbys(mode: SyncMode, strict: bool) -> String {
     match mode {
         SyncMode::On if strict => PLACEHOLDER.to_owned(),
         SyncMode::Quorum if strict => sync_names::any_of(1, &Names::default()),
@@ -29,7 +29,7 @@ pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
 
 /// Returns the values that `me` writes before its promotion in a synchronous mode. `stored` is the current `/sync` record.
 pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> Preparation {
-    let without_standbys = names_of_nobody(mode, strict);
+    let without_standbys = names_without_standbys(mode, strict);
     // Strict mode keeps waiting for the former members of the key, which have every acknowledged commit.
     let former = stored.standbys.iter().chain(&stored.leader).cloned().collect::<Names>().without(me.as_str());
     // Standbys become synchronous as they connect.
@@ -66,7 +66,7 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
 /// the placeholder's name, so the server then acknowledges no commit. A node that starts without standbys does not wait.
 pub(super) fn until_confirmed(names: String, mode: SyncMode) -> String {
     let starts_alone = names.is_empty();
-    if starts_alone { names } else { names_of_nobody(mode, true) }
+    if starts_alone { names } else { names_without_standbys(mode, true) }
 }
 
 /// Whether no standby can acknowledge a commit under the `synchronous_standby_names` in `text`.
@@ -77,7 +77,7 @@ pub(super) fn holds_commits(text: &str) -> bool {
 /// Returns a `synchronous_standby_names` that upholds the guarantee of `stored`, a `/sync` record whose leader is `me`.
 pub(crate) fn names_for_restart(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> String {
     if stored.standbys.is_empty() {
-        return names_of_nobody(mode, strict);
+        return names_without_standbys(mode, strict);
     }
     if mode == SyncMode::Quorum {
         return prepare(me, stored, mode, strict).names;

@@ -29,7 +29,7 @@ pub(super) fn report(c: &mut Cycle<'_>, record: &SyncRecord, sample: &SyncSample
     let was_reported = before == Protection::Alone { is_reported: true };
     if is_unexpected && !was_reported {
         let message = "no synchronous standby is available: new commits exist only on this primary, and there is no automatic failover";
-        c.warned(Rule::SyncRefused, message);
+        c.warn_status(Rule::SyncRefused, message);
     }
     c.state.replication.protection = Protection::Alone { is_reported: is_unexpected || was_reported };
 }

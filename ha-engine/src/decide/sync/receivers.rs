@@ -13,7 +13,7 @@ use super::{handoff, second_site};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
-use crate::decide::state::walsenders::{Receivers, doubt};
+use crate::decide::state::walsenders::{Receivers, distrust_reason};
 use crate::settings::fits_application_name;
 use crate::types::observation::STREAMING;
 use crate::types::server::ReplicationConnection;
@@ -31,7 +31,7 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) -> Outcome<()> {
         let Receivers { connections, foreign, .. } = &c.state.receivers;
         let foreign_connection =
             connections_named(connections, &name).find_map(|connection| Some((connection, *foreign.get(&connection.pid)?)));
-        let Some(why) = doubt(sample, name.as_str()).or(foreign_connection.map(|(_, why)| why)) else { continue };
+        let Some(why) = distrust_reason(sample, name.as_str()).or(foreign_connection.map(|(_, why)| why)) else { continue };
         let addresses: Vec<&str> =
             connections_named(connections, &name).map(|connection| connection.address.as_deref().unwrap_or("local")).collect();
         let addresses = addresses.join(", ");
@@ -96,7 +96,7 @@ fn report_unusable_names(c: &mut Cycle<'_>) {
         .collect();
     for name in unusable.difference(&c.state.receivers.unusable).iter() {
         let message = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
-        c.warned(Rule::SyncRefused, message);
+        c.warn_status(Rule::SyncRefused, message);
     }
     c.state.receivers.unusable = unusable;
 }
@@ -104,7 +104,7 @@ fn report_unusable_names(c: &mut Cycle<'_>) {
 /// Returns the members. Every name that is distrusted or barred because of its site appears as a member tagged `nosync`.
 pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
     let distrusted = c.state.receivers.distrusted.union(&second_site::barred(c));
-    let record = MemberRecord { tags: handoff::off_duty(&Default::default()), ..MemberRecord::default() };
+    let record = MemberRecord { tags: handoff::with_nosync_tags(&Default::default()), ..MemberRecord::default() };
     let barred = |name: &MemberName| Member { name: name.clone(), revision: Revision::from(0_i64), handle: None, record: record.clone() };
     c.view
         .members

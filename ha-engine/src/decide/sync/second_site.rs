@@ -2,8 +2,8 @@
 
 use dcs_core::model::MemberName;
 
-use super::eligible::may_have_duty;
-use super::promotion::names_of_nobody;
+use super::eligible::sync_candidates;
+use super::promotion::names_without_standbys;
 use crate::decide::cycle::Cycle;
 use crate::decide::journal::Rule;
 use crate::settings::SyncMode;
@@ -13,7 +13,7 @@ use crate::types::sync_names::{self, Names, StandbyNames};
 fn has_remote_standby(c: &Cycle<'_>) -> bool {
     let streams = |name: &str| c.obs.synchronous.as_ref().is_some_and(|sample| sample.walsender(name).is_some());
     let is_barred = |name: &str| c.state.stalls.bars(name) || c.state.receivers.distrusted.contains(name);
-    may_have_duty(&c.view.members, c.me())
+    sync_candidates(&c.view.members, c.me())
         .any(|member| c.state.sites.is_remote(&member.name) && streams(member.name.as_str()) && !is_barred(member.name.as_str()))
 }
 
@@ -43,7 +43,7 @@ pub(super) fn report(c: &mut Cycle<'_>) {
         let waits = c.cfg.synchronous_mode != SyncMode::Off && c.cfg.synchronous_mode_strict;
         let effect = if waits { "commits wait" } else { "commits are acknowledged without a second site" };
         let message = format!("quorate.sync_second_site cannot be satisfied: {problem}; {effect}");
-        c.warned(Rule::SyncRefused, message);
+        c.warn_status(Rule::SyncRefused, message);
     }
     c.state.sites.reported = problem;
 }
@@ -57,7 +57,7 @@ pub(super) fn for_promotion(c: &Cycle<'_>, text: String) -> String {
     match names.number_of_named() {
         number if !c.cfg.needs_second_site() || number == 0 || number > local => text,
         _ if local < named.len() => sync_names::any_of(local + 1, &named),
-        _ if c.cfg.synchronous_mode_strict => names_of_nobody(c.cfg.synchronous_mode, true),
+        _ if c.cfg.synchronous_mode_strict => names_without_standbys(c.cfg.synchronous_mode, true),
         _ => text,
     }
 }

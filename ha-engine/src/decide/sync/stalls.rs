@@ -14,9 +14,12 @@ use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 
 /// Returns the members that may be synchronous and have not stalled.
-pub(super) fn able(c: &Cycle<'_>) -> Names {
+pub(super) fn available_candidates(c: &Cycle<'_>) -> Names {
     let members = super::receivers::members(c);
-    eligible::may_have_duty(&members, c.me()).map(|member| member.name.clone()).filter(|name| !c.state.stalls.bars(name.as_str())).collect()
+    eligible::sync_candidates(&members, c.me())
+        .map(|member| member.name.clone())
+        .filter(|name| !c.state.stalls.bars(name.as_str()))
+        .collect()
 }
 
 /// Returns how long commits wait for a stalled standby that has no replacement. In strict mode there is no limit.
@@ -43,13 +46,13 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
     let is_behind = |name: &str, goal: Lsn| sample.walsender(name).is_some_and(|sender| sender.position(sample.level) < Some(goal));
     c.state.stalls.barred.retain(|name, goal| is_behind(name, *goal));
     // The sample was taken at the start of the cycle, however long the decision takes.
-    c.state.stalls.waits.see(sample, c.obs.cycle_started);
+    c.state.stalls.waits.observe(sample, c.obs.cycle_started);
     let limit = limit_without_replacement(c);
-    let stalled = c.state.stalls.waits.stalled(sample, &able(c), limit, c.obs.cycle_started);
+    let stalled = c.state.stalls.waits.stalled(sample, &available_candidates(c), limit, c.obs.cycle_started);
     for name in stalled.iter() {
         let message =
             format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
-        c.warned(Rule::SyncRefused, message);
+        c.warn_status(Rule::SyncRefused, message);
         c.state.stalls.barred.insert(name.as_str().to_lowercase(), sample.flushed);
     }
 }
@@ -85,7 +88,7 @@ mod tests {
                 let walsenders = ["B", "c"].into_iter().zip(positions(second)).map(sender).collect();
                 let sample = SyncSample { flushed: Lsn(100), commits_wait, walsenders, ..SyncSample::default() };
                 let now = Moment::from_origin(Duration::from_secs(second));
-                waits.see(&sample, now);
+                waits.observe(&sample, now);
                 stalled = waits.stalled(&sample, &letters("bc"), Some(Duration::from_secs(10)), now);
             }
             assert_eq!(stalled, letters(expected), "{case}");
@@ -100,7 +103,7 @@ mod tests {
             let sample =
                 SyncSample { level: CommitLevel::Apply, flushed: Lsn(100), commits_wait: true, walsenders, ..SyncSample::default() };
             let (mut waits, limit) = (Waits::default(), Duration::from_secs(10));
-            waits.see(&sample, Moment::ZERO);
+            waits.observe(&sample, Moment::ZERO);
             assert_eq!(waits.stalled(&sample, &letters("b"), Some(limit), Moment::ZERO + limit), letters(expected));
         }
     }

@@ -4,15 +4,15 @@
 //! them, so they may still be promoted if the primary fails before they reconnect.
 
 use super::quorum::quorum_of;
-use super::{Next, Scene};
+use super::{Next, StepInput};
 use crate::decide::state::sync_proof::waits_for_each;
 use crate::settings::SyncMode;
 use crate::types::severity::Severity;
 use crate::types::sync_names::{self, Names, PLACEHOLDER, StandbyNames};
 
 /// Returns the next step if the listed standbys are kept, or `None` if the usual transitions apply.
-pub(super) fn keep_listed(scene: &Scene<'_>, names: &StandbyNames, active: &Names) -> Option<Next> {
-    let Scene { me, members, wanted, record, .. } = *scene;
+pub(super) fn keep_listed(scene: &StepInput<'_>, names: &StandbyNames, active: &Names) -> Option<Next> {
+    let StepInput { me, members, wanted, record, .. } = *scene;
     let listed = record.standbys.iter().cloned().collect::<Names>().without(me.as_str());
     let leads = record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(me.as_str()));
     // A standby that has tagged itself `nosync`, for example before a reinitialization, must leave `/sync`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::Renewal;
 use dcs_core::model::{HistoryLine, Lsn, Role, Timeline};
 
-use super::{Situation, deeds, standby_answer};
+use super::{Situation, effects, standby_answer};
 use crate::decide::state::action::{Answer, Ask, Command, DemoteKind};
 use crate::types::observation::{DataDir, Monitor, PeerAnswer, PrimaryMonitor, TaskKind};
 
@@ -13,18 +13,18 @@ use crate::types::observation::{DataDir, Monitor, PeerAnswer, PrimaryMonitor, Ta
 #[test]
 fn lock_is_renewed_during_task() {
     let mut situation = Situation::primary().led_by("a").busy(TaskKind::Restart);
-    assert_eq!(situation.line(), "updated leader lock during a task");
+    assert_eq!(situation.status_line(), "updated leader lock during a task");
 }
 
 /// Must hold: case 43
 #[test]
 fn crash_recovery_is_cancelled_after_start_timeout() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a").busy(TaskKind::CrashRecovery).peer("b", standby_answer(1000));
-    assert_eq!(situation.line(), "updated leader lock during a task");
+    assert_eq!(situation.status_line(), "updated leader lock during a task");
     situation.now = situation.now + Duration::from_secs(300);
     let decision = situation.decide();
     assert_eq!(decision.message, "terminated crash recovery because of startup timeout");
-    assert!(deeds(&decision).contains(&&Command::CancelTask));
+    assert!(effects(&decision).contains(&&Command::CancelTask));
 }
 
 /// Must hold: case 30
@@ -33,7 +33,7 @@ fn lock_loss_during_pre_promote_cancels_promotion() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: true });
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader before promote");
-    assert_eq!(deeds(&decision), [&Command::CancelTask]);
+    assert_eq!(effects(&decision), [&Command::CancelTask]);
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn lock_loss_during_restart_stops_primary() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
-    assert_eq!(deeds(&decision), [&Command::Demote(DemoteKind::ImmediateNoLock), &Command::CancelTask], "the demotion comes first");
+    assert_eq!(effects(&decision), [&Command::Demote(DemoteKind::ImmediateNoLock), &Command::CancelTask], "the demotion comes first");
 }
 
 /// Must hold: SAF7
@@ -52,7 +52,7 @@ fn restart_of_former_primary_is_cancelled_unless_paused() {
         let situation = Situation::stopped(Role::Demoted).led_by("b").busy(TaskKind::Restart);
         let mut situation = if is_paused { situation.paused() } else { situation };
         situation.obs.server.data_dir = DataDir::Present { recovery_file: is_standby, backup_label: false, half_rewound: false };
-        assert_eq!(deeds(&situation.decide()).contains(&&Command::CancelTask), is_cancelled, "{is_paused} {is_standby}");
+        assert_eq!(effects(&situation.decide()).contains(&&Command::CancelTask), is_cancelled, "{is_paused} {is_standby}");
     }
 }
 
@@ -61,20 +61,20 @@ fn restart_of_former_primary_is_cancelled_unless_paused() {
 fn lock_loss_during_promotion_stops_server() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: false });
     situation.obs.server.role = Role::Promoted;
-    assert_eq!(situation.line(), "lost leader lock during a task");
+    assert_eq!(situation.status_line(), "lost leader lock during a task");
 }
 
 #[test]
 fn replica_task_continues_without_lock() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
-    assert_eq!(situation.line(), "a task in progress");
+    assert_eq!(situation.status_line(), "a task in progress");
 }
 
 /// Must hold: case 89
 #[test]
 fn lock_loss_does_not_interrupt_task_while_paused() {
     let mut situation = Situation::primary().led_by("b").busy(TaskKind::Restart).paused();
-    assert_eq!(situation.line(), "a task in progress");
+    assert_eq!(situation.status_line(), "a task in progress");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn lock_loss_during_demotion_stops_server_immediately() {
     let mut situation = Situation::primary().led_by("b").busy(TaskKind::Demote);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
-    assert_eq!(deeds(&decision), [&Command::StopImmediately]);
+    assert_eq!(effects(&decision), [&Command::StopImmediately]);
 }
 
 /// `b` is the rewind source. A free lock does not cancel the rewind, and neither does a new leader in maintenance mode.

@@ -3,7 +3,7 @@
 use dcs_core::model::{Lsn, Member, Tags};
 use serde_json::{Value, json};
 
-use super::{Situation, global, says};
+use super::{Situation, global, has_log_line};
 use crate::decide::state::action::{Command, Decision};
 use crate::settings::StandbyCluster;
 use crate::types::observation::{Monitor, SlotObservation, TransactionId};
@@ -44,7 +44,7 @@ pub(in crate::decide) fn plan(decision: &Decision) -> SlotPlan {
     plan.unwrap_or_default()
 }
 
-pub(in crate::decide) fn work(decision: &Decision) -> LogicalWork {
+pub(in crate::decide) fn logical_work(decision: &Decision) -> LogicalWork {
     let work = decision.commands.iter().find_map(|command| match command {
         Command::TendLogicalSlots(work) => Some(work.clone()),
         _ => None,
@@ -181,7 +181,7 @@ fn nofailover_replica_keeps_slots_only_for_its_downstreams() {
     tag(&mut situation, "c", json!({"replicatefrom": "a"}));
     let decision = situation.decide();
     assert_eq!(created(&decision), ["c"]);
-    assert_eq!((work(&decision), decision.task), (LogicalWork::default(), None));
+    assert_eq!((logical_work(&decision), decision.task), (LogicalWork::default(), None));
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn colliding_slot_names_log_error_and_share_one_slot() {
     situation.view.members[2].name = "b.1".into();
     let decision = situation.decide();
     assert_eq!(created(&decision), ["b_1"]);
-    assert!(says(&decision, Severity::Error, "Following cluster members share a replication slot name: b-1, b.1 map to b_1"));
+    assert!(has_log_line(&decision, Severity::Error, "Following cluster members share a replication slot name: b-1, b.1 map to b_1"));
 }
 
 /// The former leader's member key expires with its lock, but its slot is retained. No slot with an `xmin` is dropped before the promotion.
@@ -287,7 +287,7 @@ fn slots_are_unchanged_while_config_key_is_missing() {
         situation.obs.server.slots = Some(["b", "foreign"].map(slot).to_vec());
         let decision = situation.decide();
         assert_eq!(plan(&decision), SlotPlan::default());
-        assert_eq!(work(&decision), LogicalWork::default());
+        assert_eq!(logical_work(&decision), LogicalWork::default());
     }
 }
 
@@ -328,10 +328,10 @@ fn permanent_slot_type_follows_its_attributes() {
         situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
         let decision = situation.decide();
         assert_eq!(created(&decision) == ["s"], physical, "{attributes}");
-        assert_eq!(work(&decision).create.iter().any(|slot| slot.name == "s"), logical, "{attributes}");
+        assert_eq!(logical_work(&decision).create.iter().any(|slot| slot.name == "s"), logical, "{attributes}");
         let errors_logged = decision.commands.iter().filter(|command| matches!(command, Command::Log(Severity::Error, _))).count();
         assert_eq!(errors_logged, usize::from(error.is_some()), "{attributes}");
-        assert!(error.is_none_or(|error| says(&decision, Severity::Error, error)), "{attributes}");
+        assert!(error.is_none_or(|error| has_log_line(&decision, Severity::Error, error)), "{attributes}");
     }
 }
 
@@ -342,8 +342,12 @@ fn invalid_permanent_slot_name_is_logged_and_skipped() {
         let mut situation = configured(leader(), json!({"slots": {name: null}}));
         let decision = situation.decide();
         assert_eq!(created(&decision), ["b", "c"]);
-        assert!(says(&decision, Severity::Error, &format!("Invalid permanent replication slot name '{name}'")));
-        assert!(says(&decision, Severity::Error, "Slot name may only contain lower case letters, numbers, and the underscore chars"));
+        assert!(has_log_line(&decision, Severity::Error, &format!("Invalid permanent replication slot name '{name}'")));
+        assert!(has_log_line(
+            &decision,
+            Severity::Error,
+            "Slot name may only contain lower case letters, numbers, and the underscore chars"
+        ));
     }
 }
 

@@ -9,7 +9,7 @@ use dcs_core::{Acquisition, LeaderLease};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::{Situation, deeds, global, properties, says, standby_answer};
+use super::{Situation, effects, global, has_log_line, properties, standby_answer};
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::failsafe::{Appeal, EarlierPromise, Extension};
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise, Term};
@@ -64,10 +64,10 @@ fn promised_to(situation: &Situation, name: &str, slots: &[(&str, u64)]) -> Opti
 fn primary_continues_when_all_members_acknowledge() {
     let mut situation = primary_without_store(Some(map(&["a", "b", "c"])));
     let extension = extension(&situation);
-    situation.word = Some(extension.clone());
+    situation.failsafe_result = Some(extension.clone());
     let decision = situation.decide();
     assert_eq!(decision.message, CONTINUES);
-    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
+    assert!(!effects(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
     assert_eq!(decision.state.lock.lease, Some(extension.lease));
     assert_eq!(decision.state.failsafe.extension, Some(extension));
     let targets = ["b", "c"].map(|name| PeerTarget { name: name.into(), api_url: url(name) }).to_vec();
@@ -81,7 +81,7 @@ fn primary_stops_unless_all_members_acknowledge() {
     situation.state.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
     assert_eq!(decision.message, STOPS);
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
     assert_eq!(decision.state.failsafe.extension, None, "failsafe mode has ended");
 }
 
@@ -89,20 +89,20 @@ fn primary_stops_unless_all_members_acknowledge() {
 fn no_request_is_sent_without_failsafe_mode_or_valid_map() {
     for map in [None, Some(json!("text")), Some(json!([])), Some(map(&["b", "c"])), Some(json!({"a": url("a"), "b": 5}))] {
         let mut situation = primary_without_store(map.clone());
-        situation.word = Some(extension(&situation));
-        assert_eq!((situation.line().as_str(), situation.asked.len()), (STOPS, 0), "{map:?}");
+        situation.failsafe_result = Some(extension(&situation));
+        assert_eq!((situation.status_line().as_str(), situation.asked.len()), (STOPS, 0), "{map:?}");
     }
     let mut situation = primary_without_store(Some(map(&["a", "b"])));
-    situation.word = Some(extension(&situation));
+    situation.failsafe_result = Some(extension(&situation));
     situation.cfg.failsafe_mode = false;
-    assert_eq!((situation.line().as_str(), situation.asked.len()), (STOPS, 0));
+    assert_eq!((situation.status_line().as_str(), situation.asked.len()), (STOPS, 0));
 }
 
 #[test]
 fn sole_member_of_failsafe_map_continues_without_peers() {
     let mut situation = primary_without_store(Some(map(&["a"])));
-    situation.word = Some(extension(&situation));
-    assert_eq!(situation.line(), CONTINUES);
+    situation.failsafe_result = Some(extension(&situation));
+    assert_eq!(situation.status_line(), CONTINUES);
     assert!(matches!(situation.asked.as_slice(), [Ask::Word(Appeal { targets, .. })] if targets.is_empty()));
 }
 /// Must hold: case 3
@@ -110,9 +110,9 @@ fn sole_member_of_failsafe_map_continues_without_peers() {
 fn failed_renewal_triggers_failsafe_check() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
-    situation.word = Some(extension(&situation));
+    situation.failsafe_result = Some(extension(&situation));
     situation.renewal = Err(crate::types::observation::StoreFailed);
-    assert_eq!(situation.line(), CONTINUES);
+    assert_eq!(situation.status_line(), CONTINUES);
 }
 
 /// Must hold: case 2
@@ -120,10 +120,10 @@ fn failed_renewal_triggers_failsafe_check() {
 fn refused_renewal_stops_primary_without_failsafe_check() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
-    situation.word = Some(extension(&situation));
+    situation.failsafe_result = Some(extension(&situation));
     situation.renewal = Ok(dcs_core::Renewal::Lost);
     let decision = situation.decide();
-    assert_eq!(deeds(&decision).first(), Some(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert_eq!(effects(&decision).first(), Some(&&Command::Demote(DemoteKind::ImmediateNoLock)));
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Word(_))));
 }
 
@@ -135,9 +135,9 @@ fn promotion_continues_when_all_members_acknowledge() {
     situation.obs.server.role = Role::Promoted;
     situation.store_lost = true;
     situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
-    situation.word = Some(extension(&situation));
+    situation.failsafe_result = Some(extension(&situation));
     let decision = situation.decide();
-    assert_eq!((decision.message.as_str(), deeds(&decision).len()), (CONTINUES, 0));
+    assert_eq!((decision.message.as_str(), effects(&decision).len()), (CONTINUES, 0));
 }
 
 /// A write of `/failsafe` with an unknown outcome may have added a member.
@@ -234,7 +234,7 @@ fn election_polls_failsafe_members_without_member_key() {
     situation.view.members.truncate(1);
     let decision = situation.decide();
     assert!(!situation.asked.contains(&Ask::AcquireLock));
-    assert!(says(&decision, Severity::Info, "Wal position of c is ahead of my wal position"));
+    assert!(has_log_line(&decision, Severity::Info, "Wal position of c is ahead of my wal position"));
 }
 
 /// The new agent takes the lock only if no primary can still rely on a promise of the previous agent.
@@ -383,7 +383,7 @@ fn replica_follows_acknowledged_leader_after_lock_expires() {
 
     // The promise also holds after failsafe mode is turned off, because the leader may not have seen that change.
     situation.cfg.failsafe_mode = false;
-    assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
+    assert_eq!(situation.status_line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn replica_follows_acknowledged_leader_without_member_key() {
     let mut situation = failsafe(Situation::replica());
     situation.view.members.retain(|member| member.name != "b");
     situation.obs.promise = promised_to(&situation, "b", &[]);
-    assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
+    assert_eq!(situation.status_line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
 /// The lock request is never sent, and the node follows the leader that it has acknowledged.
@@ -418,7 +418,7 @@ fn lock_acquired_after_promise_is_released() {
     situation.state.lock.lease = None;
     situation.obs.promise = promised_to(&situation, "b", &[]);
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
+    assert!(effects(&decision).contains(&&Command::ReleaseLock(None)));
     assert_eq!((decision.task, decision.state.lock.lease), (None, None));
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
     assert!(!situation.asked.contains(&Ask::RenewLock));
@@ -460,7 +460,7 @@ fn slots_advance_to_positions_from_failsafe_check() {
     leader.state.cluster.last_locked_view = Some(Arc::new(view));
     leader.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
     let positions = BTreeMap::from([(MemberName::from("b"), Lsn(900)), (MemberName::from("c"), Lsn(800))]);
-    leader.word = Some(Extension { positions, ..extension(&leader) });
+    leader.failsafe_result = Some(Extension { positions, ..extension(&leader) });
     assert_eq!(advanced(&mut leader), [("c".to_owned(), Lsn(800))], "b streams from this node and advances its own slot");
 }
 
@@ -495,7 +495,7 @@ fn reported_wal_position_is_updated_during_store_outage() {
 fn lost_lock_race_makes_failsafe_replica_follow_winner() {
     let mut situation = failsafe(Situation::replica());
     situation.acquisition = Ok(Acquisition::Lost(Some(MemberName::from("b"))));
-    assert_eq!(situation.line(), "following new leader after trying and failing to obtain lock");
+    assert_eq!(situation.status_line(), "following new leader after trying and failing to obtain lock");
 }
 
 proptest! {
@@ -503,7 +503,7 @@ proptest! {
 
     /// Must hold: X20
     #[test]
-    fn node_with_promise_neither_takes_lock_nor_promotes(choices in properties::dice(), seen in any::<bool>()) {
+    fn node_with_promise_neither_takes_lock_nor_promotes(choices in properties::any_choices(), seen in any::<bool>()) {
         let mut situation = failsafe(properties::situation(&choices));
         situation.promised = promised_to(&situation, "b", &[]);
         situation.obs.promise = situation.promised.clone().filter(|_| seen);

@@ -19,7 +19,7 @@ fn rejecting() -> Situation {
     let since = situation.obs.cycle_started.saturating_sub(HANG_TIMEOUT);
     situation.obs.server.monitor = Monitor::Failed;
     situation.state.lock.is_verified = false;
-    situation.state.fitness.unserved = Some((since, since));
+    situation.state.fitness.not_serving = Some((since, since));
     situation.state.fitness.health.rejected = HANG_TIMEOUT;
     situation
 }
@@ -46,7 +46,7 @@ fn ordinary_query_failures_cause_no_handover() {
         ("the server is starting", |s| s.obs.server.state = ServerState::Starting),
         ("the query succeeds again", |s| s.obs.server.monitor = Situation::replica().obs.server.monitor),
         ("the errors are recent", |s| s.state.fitness.health.rejected = HANG_TIMEOUT - Duration::from_secs(1)),
-        ("the lock is new", |s| s.state.fitness.unserved = None),
+        ("the lock is new", |s| s.state.fitness.not_serving = None),
         ("no member can take over", |s| s.peers.clear()),
         ("maintenance mode", |s| s.cfg.pause = true),
         ("hang detection is off", |s| s.cfg = global(json!({"quorate": {"hang_timeout": 0}}))),
@@ -64,7 +64,7 @@ fn ordinary_query_failures_cause_no_handover() {
 fn failing_logins(b: Level, c: Level) -> Situation {
     let mut situation = Situation::primary().led_by("a").peer("b", standby_answer(1000)).peer("c", standby_answer(1000));
     let (verdicts, now) = ([("b".into(), b), ("c".into(), c)].into(), situation.obs.cycle_started);
-    situation.state.fitness.peers.see(Some(verdicts), HANG_TIMEOUT, now);
+    situation.state.fitness.peers.observe(Some(verdicts), HANG_TIMEOUT, now);
     situation.state.fitness.health.fails_logins = true;
     situation
 }

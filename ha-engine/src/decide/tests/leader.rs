@@ -5,7 +5,7 @@ use dcs_core::{InitializeWrite, Renewal};
 use jiff::tz::Offset;
 use serde_json::json;
 
-use super::{Situation, deeds, says, standby_answer};
+use super::{Situation, effects, has_log_line, standby_answer};
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor, StoreFailed};
@@ -37,7 +37,7 @@ fn refused_renewal_stops_primary_immediately() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "demoted self because failed to update leader lock in DCS");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
     assert!(decision.state.lock.lease.is_none());
 }
 
@@ -63,10 +63,10 @@ fn unresponsive_primary_keeps_role_only_while_lock_is_renewed() {
     assert!(decision.state.lock.lease.is_some() && decision.task.is_none());
     let mut lost = busy();
     lost.renewal = Ok(Renewal::Lost);
-    assert!(deeds(&lost.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(effects(&lost.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
     let mut without_store = busy();
     without_store.store_lost = true;
-    assert!(deeds(&without_store.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert!(effects(&without_store.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: case 53
@@ -96,7 +96,7 @@ fn failed_pre_promote_script_releases_lock() {
     situation.state.server.critical = Critical::Done(false);
     let decision = situation.decide();
     assert_eq!(decision.message, "Promotion cancelled because the pre-promote script failed");
-    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
+    assert!(effects(&decision).contains(&&Command::ReleaseLock(None)));
     assert_eq!(decision.state.lock.released_at, Some(situation.now));
 }
 
@@ -106,7 +106,7 @@ fn store_error_during_renewal_demotes_primary() {
     situation.renewal = Err(StoreFailed);
     let decision = situation.decide();
     assert_eq!(decision.message, "demoted self because DCS is not accessible and I was a leader");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: case 11
@@ -116,7 +116,7 @@ fn leader_restores_missing_initialize_key() {
     situation.view.initialize = None;
     let decision = situation.decide();
     assert!(
-        deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(InitializeWrite::CreateOnly, _))),
+        effects(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(InitializeWrite::CreateOnly, _))),
         "{decision:?}"
     );
 }
@@ -127,8 +127,8 @@ fn leader_restores_missing_config_key() {
     let mut situation = Situation::primary().led_by("a");
     situation.view.config = None;
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Command::WriteConfig));
-    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::MaintainSlots(_))), "a wiped store drops no slot");
+    assert!(effects(&decision).contains(&&Command::WriteConfig));
+    assert!(!effects(&decision).iter().any(|command| matches!(command, Command::MaintainSlots(_))), "a wiped store drops no slot");
 }
 
 /// Other members need this checkpoint before they can rewind from the leader.
@@ -136,9 +136,9 @@ fn leader_restores_missing_config_key() {
 #[test]
 fn leader_runs_one_checkpoint_after_promotion() {
     let mut situation = Situation::primary().led_by("a");
-    assert!(deeds(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
+    assert!(effects(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
     situation.state.repair.rewind = RewindState::Checkpoint;
-    assert!(!deeds(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
+    assert!(!effects(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn leader_rejects_and_clears_switchover_to_unhealthy_candidate() {
     let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b"));
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
-    assert!(says(&decision, Severity::Warning, "switchover: no healthy members found, switchover is not possible"));
+    assert!(has_log_line(&decision, Severity::Warning, "switchover: no healthy members found, switchover is not possible"));
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, Some(_)) if request.is_empty())));
 }
 
@@ -190,8 +190,8 @@ fn leader_rejects_candidate_that_exceeds_lag_limit() {
     situation.cfg.maximum_lag_on_failover = 100;
     let decision = situation.decide();
     assert_eq!(decision.task, None);
-    assert!(says(&decision, Severity::Info, "Member b exceeds maximum replication lag"));
-    assert!(says(&decision, Severity::Warning, "manual failover: no healthy members found, failover is not possible"));
+    assert!(has_log_line(&decision, Severity::Info, "Member b exceeds maximum replication lag"));
+    assert!(has_log_line(&decision, Severity::Warning, "manual failover: no healthy members found, failover is not possible"));
 }
 
 /// Must hold: X2
@@ -205,14 +205,14 @@ fn candidate_on_abandoned_timeline_counts_up_to_switch_point() {
         situation.cfg.maximum_lag_on_failover = lag;
         situation.decide()
     };
-    assert!(says(&case(199), Severity::Info, "Member b exceeds maximum replication lag"));
+    assert!(has_log_line(&case(199), Severity::Info, "Member b exceeds maximum replication lag"));
     assert!(case(200).task.is_some());
 }
 
 #[test]
 fn switchover_naming_another_leader_is_refused() {
     let decision = Situation::primary().led_by("a").requested(Some("c"), None).decide();
-    assert!(says(&decision, Severity::Warning, "switchover: leader name does not match: c != a"));
+    assert!(has_log_line(&decision, Severity::Warning, "switchover: leader name does not match: c != a"));
     assert_eq!(decision.task, None);
 }
 
@@ -220,7 +220,7 @@ fn switchover_naming_another_leader_is_refused() {
 #[test]
 fn failover_to_current_leader_is_refused() {
     let decision = Situation::primary().led_by("a").requested(None, Some("a")).decide();
-    assert!(says(&decision, Severity::Warning, "manual failover: I am already the leader, no need to failover"));
+    assert!(has_log_line(&decision, Severity::Warning, "manual failover: I am already the leader, no need to failover"));
 }
 
 fn scheduled(seconds: i64) -> Situation {
@@ -237,7 +237,7 @@ fn scheduled(seconds: i64) -> Situation {
 #[test]
 fn scheduled_switchover_waits_on_timer_without_blocking() {
     let decision = scheduled(100).decide();
-    assert!(says(&decision, Severity::Info, "Awaiting switchover at"));
+    assert!(has_log_line(&decision, Severity::Info, "Awaiting switchover at"));
     assert_eq!(decision.wake_at, None);
     let mut soon = scheduled(4);
     let decision = soon.decide();
@@ -245,7 +245,7 @@ fn scheduled_switchover_waits_on_timer_without_blocking() {
     assert_eq!(decision.task, None);
     assert!(scheduled(0).decide().task.is_some());
     let stale = scheduled(-60).decide();
-    assert!(says(&stale, Severity::Warning, "Found a stale switchover value, cleaning up:"));
+    assert!(has_log_line(&stale, Severity::Warning, "Found a stale switchover value, cleaning up:"));
 }
 
 /// Must hold: X10
@@ -254,7 +254,7 @@ fn refused_renewal_stops_promotion_in_progress() {
     let mut situation = Situation::replica().led_by("a");
     situation.obs.server.role = Role::Promoted;
     situation.renewal = Ok(Renewal::Lost);
-    assert!(deeds(&situation.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(effects(&situation.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
 }
 
 /// Must hold: case 29
@@ -274,7 +274,7 @@ fn delayed_lock_request_does_not_promote_after_another_leader() {
         (situation.cfg.failsafe_mode, situation.reloaded) = (true, Some(view));
         let decision = situation.decide();
         let promotes = matches!(decision.task, Some(Task::Promote { .. }));
-        assert_eq!(says(&decision, Severity::Warning, "another leader wrote to the store"), !promotes);
+        assert_eq!(has_log_line(&decision, Severity::Warning, "another leader wrote to the store"), !promotes);
         promotes
     };
     assert!(promotes(|_| ()));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, Role};
 use serde_json::{Value, json};
 
-use super::desired_slots::{logical, plan, slot, work};
-use super::{Situation, global, member, says};
+use super::desired_slots::{logical, logical_work, plan, slot};
+use super::{Situation, global, has_log_line, member};
 use crate::decide::state::action::{Command, Decision, Task};
 use crate::decide::state::memory::SlotMemory;
 use crate::settings::StandbyCluster;
@@ -42,7 +42,7 @@ fn configured_slot() -> LogicalSlot {
 }
 
 fn advances(decision: &Decision) -> Vec<Lsn> {
-    work(decision).advance.into_iter().map(|(_, target)| target).collect()
+    logical_work(decision).advance.into_iter().map(|(_, target)| target).collect()
 }
 
 fn copies(decision: &Decision) -> bool {
@@ -68,12 +68,12 @@ fn primary_creates_missing_logical_slot_but_never_advances_it() {
     situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
     situation.state.slots.unproven.insert("ls".to_owned(), None);
     let decision = situation.decide();
-    assert_eq!(work(&decision), LogicalWork { create: vec![configured_slot()], ..LogicalWork::default() });
+    assert_eq!(logical_work(&decision), LogicalWork { create: vec![configured_slot()], ..LogicalWork::default() });
     assert!(decision.state.slots.unproven.is_empty(), "slots on the primary need no safety check");
     situation.obs.server.slots = Some([slot("b"), slot("c"), logical("ls")].to_vec());
     situation.view.status.slots = Some([("ls".to_owned(), Lsn(800))].into());
     let decision = situation.decide();
-    assert_eq!((work(&decision), plan(&decision)), Default::default());
+    assert_eq!((logical_work(&decision), plan(&decision)), Default::default());
 }
 
 #[test]
@@ -81,10 +81,10 @@ fn logical_slot_named_after_member_is_logged_and_skipped() {
     let mut situation = with_slots(Situation::primary().led_by("a"));
     situation.view.members.push(member("ls"));
     let decision = situation.decide();
-    assert_eq!(work(&decision), LogicalWork::default());
+    assert_eq!(logical_work(&decision), LogicalWork::default());
     let line = "Permanent logical replication slot {'ls': {'type': 'logical', 'database': 'postgres', 'plugin': 'pgoutput'}} is \
                 conflicting with physical replication slot for cluster member";
-    assert!(says(&decision, Severity::Error, line));
+    assert!(has_log_line(&decision, Severity::Error, line));
 }
 
 /// Must hold: P14-6
@@ -142,7 +142,7 @@ fn invalidated_slot_is_copied_again_with_backoff() {
     situation.state = decision.state;
     situation.state.slots.copied(&["ls".to_owned()], situation.now);
     let decision = situation.decide();
-    assert_eq!((decision.task, work(&situation.decide()).advance), (None, Vec::new()));
+    assert_eq!((decision.task, logical_work(&situation.decide()).advance), (None, Vec::new()));
     situation.now = situation.now + Duration::from_secs(2);
     let decision = situation.decide();
     assert!(copies(&decision));
@@ -187,8 +187,8 @@ fn copied_slot_is_safe_once_leader_keeps_its_catalog_rows() {
         situation.obs.slot_report = report(Some(leader_slots(kept, leader_xmin)));
         let decision = situation.decide();
         assert_eq!(decision.state.slots.unproven.is_empty(), safe, "{kept:?} {leader_xmin} {local_xmin}");
-        assert_eq!(says(&decision, Severity::Info, SAFE), safe);
-        let query = work(&decision).look;
+        assert_eq!(has_log_line(&decision, Severity::Info, SAFE), safe);
+        let query = logical_work(&decision).look;
         assert_eq!(query.is_none(), safe, "an unproven slot is checked again");
         let remembered = decision.state.slots.unproven.get("ls").copied();
         if !safe {
@@ -206,7 +206,7 @@ fn safety_check_uses_first_recorded_leader_xmin() {
     let mut leader = leader_slots(Some(705), 800);
     leader.catalog_xmins.remove("ls");
     situation.obs.slot_report = report(Some(leader));
-    assert!(says(&situation.decide(), Severity::Info, SAFE), "later progress of the consumer does not affect the check");
+    assert!(has_log_line(&situation.decide(), Severity::Info, SAFE), "later progress of the consumer does not affect the check");
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn missing_physical_slot_and_disabled_feedback_are_logged() {
         situation.state.slots.unproven.insert("ls".to_owned(), None);
         situation.obs.slot_report = report(Some(leader));
         let decision = situation.decide();
-        assert!(says(&decision, severity, line), "{:?}", decision.commands);
+        assert!(has_log_line(&decision, severity, line), "{:?}", decision.commands);
         assert_eq!(decision.state.slots.unproven.get("ls"), Some(&None));
     };
     assert_logged(
@@ -250,7 +250,8 @@ fn slots_are_rechecked_after_agent_start_restart_or_pause() {
 /// For a cascading standby, that is the slot of the upstream that streams from the leader.
 #[test]
 fn safety_check_queries_physical_slot_that_feeds_this_node() {
-    let queried = |situation: &mut Situation| work(&situation.decide()).look.map(|look| (look.leader.name, look.physical, look.logical));
+    let queried =
+        |situation: &mut Situation| logical_work(&situation.decide()).look.map(|look| (look.leader.name, look.physical, look.logical));
     let expected = |physical: &str| Some(("b".to_owned(), physical.to_owned(), vec!["ls".to_owned()]));
     assert_eq!(queried(&mut replica(Some(logical("ls")))), expected("a"));
     let mut cascade = replica(Some(logical("ls"))).tagged("replicatefrom", json!("c"));
@@ -266,7 +267,11 @@ fn promotion_warns_about_unproven_slots() {
     situation.state.slots = SlotMemory { unproven: [("ls".to_owned(), None), ("other".to_owned(), None)].into(), ..SlotMemory::default() };
     let decision = situation.decide();
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
-    assert!(says(&decision, Severity::Warning, "Logical replication slots that might be unsafe to use after promote: {'ls', 'other'}"));
+    assert!(has_log_line(
+        &decision,
+        Severity::Warning,
+        "Logical replication slots that might be unsafe to use after promote: {'ls', 'other'}"
+    ));
 }
 
 fn replicates_from(situation: &mut Situation, name: &str, upstream: &str) {
@@ -289,7 +294,7 @@ fn standby_not_streaming_from_primary_has_no_logical_slots() {
     assert_eq!(circular.decide().task, None);
     // The leader needs no upstream.
     let mut leader = with_slots(Situation::primary().led_by("a")).tagged("nostream", json!(true));
-    assert_eq!(work(&leader.decide()).create, [configured_slot()]);
+    assert_eq!(logical_work(&leader.decide()).create, [configured_slot()]);
 }
 
 fn feedback(situation: &mut Situation) -> Option<bool> {

@@ -73,13 +73,13 @@ pub(super) struct Situation {
     /// The failsafe promise that this node has made by the time it requests the lock.
     pub(super) promised: Option<Promise>,
     /// The result of a failsafe request.
-    pub(super) word: Option<Extension>,
+    pub(super) failsafe_result: Option<Extension>,
     pub(super) divergence: Option<DivergenceFacts>,
     /// The leader's position, or `None` if the leader does not respond.
     pub(super) leader_position: Option<(Timeline, Lsn)>,
     pub(super) recovery_diff: RecoveryDiff,
     pub(super) own_timeline: Option<Timeline>,
-    pub(super) written: bool,
+    pub(super) writes_succeed: bool,
     /// The timeline history files, as pairs of request and response.
     pub(super) files: Vec<(Ask, Answer)>,
     /// Whether `synchronous_standby_names` can be changed.
@@ -87,7 +87,7 @@ pub(super) struct Situation {
     /// Whether the watchdog can be armed, or is not required.
     pub(super) watchdog_works: bool,
     /// Whether a failed write of `/sync` has an unknown outcome, and so may still be applied.
-    pub(super) unknown: bool,
+    pub(super) write_outcome_unknown: bool,
     /// The view that a reload within the cycle returns, if it differs from `view`.
     pub(super) reloaded: Option<ClusterView>,
     /// Every request that the decisions have made so far.
@@ -190,16 +190,16 @@ impl Situation {
             standings: BTreeMap::new(),
             control: None,
             promised: None,
-            word: None,
+            failsafe_result: None,
             divergence: None,
             leader_position: None,
             recovery_diff: RecoveryDiff::None,
             own_timeline: Some(Timeline(1)),
-            written: true,
+            writes_succeed: true,
             files: Vec::new(),
             names_settable: true,
             watchdog_works: true,
-            unknown: false,
+            write_outcome_unknown: false,
             reloaded: None,
             asked: Vec::new(),
         }
@@ -329,10 +329,10 @@ impl Situation {
                 None => Answer::Acquisition(self.acquisition.clone()),
             },
             Ask::Load(_) => Answer::View(Ok(Arc::new(self.reloaded.clone().unwrap_or_else(|| self.view.clone())))),
-            Ask::ClaimBootstrap | Ask::WriteFailover(..) | Ask::DeleteSync(_) | Ask::ClaimData => Answer::Written(self.written),
-            Ask::WriteSync(..) => Answer::SyncWritten(match self.written {
+            Ask::ClaimBootstrap | Ask::WriteFailover(..) | Ask::DeleteSync(_) | Ask::ClaimData => Answer::Written(self.writes_succeed),
+            Ask::WriteSync(..) => Answer::SyncWritten(match self.writes_succeed {
                 true => SyncWrite::Applied(Revision::from(99_i64)),
-                false if self.unknown => SyncWrite::Unknown,
+                false if self.write_outcome_unknown => SyncWrite::Unknown,
                 false => SyncWrite::Refused,
             }),
             Ask::UseConfiguredNames | Ask::PresetSynchronousNames(_) => Answer::NamesSet { done: self.names_settable, sample: None },
@@ -346,7 +346,7 @@ impl Situation {
                     })
                     .collect(),
             ),
-            Ask::Word(_) => Answer::Word(self.word.clone()),
+            Ask::Word(_) => Answer::Word(self.failsafe_result.clone()),
             Ask::ControlData => Answer::ControlData(self.control.clone()),
             Ask::Divergence(_) => Answer::Divergence(self.divergence.clone()),
             Ask::Position(_) => Answer::Position(self.leader_position),
@@ -408,13 +408,13 @@ impl Situation {
     }
 
     /// Runs one decision, and returns its status line.
-    pub(super) fn line(&mut self) -> String {
+    pub(super) fn status_line(&mut self) -> String {
         self.decide().message
     }
 }
 
 /// Returns the decision's commands, except for log lines and the publication of the member key and `/status`.
-pub(super) fn deeds(decision: &Decision) -> Vec<&Command> {
+pub(super) fn effects(decision: &Decision) -> Vec<&Command> {
     decision
         .commands
         .iter()
@@ -423,6 +423,6 @@ pub(super) fn deeds(decision: &Decision) -> Vec<&Command> {
 }
 
 /// Whether the decision logs a line at `severity` that contains `text`.
-pub(super) fn says(decision: &Decision, severity: Severity, text: &str) -> bool {
+pub(super) fn has_log_line(decision: &Decision, severity: Severity, text: &str) -> bool {
     decision.commands.iter().any(|command| matches!(command, Command::Log(level, line) if *level == severity && line.contains(text)))
 }

@@ -3,7 +3,7 @@
 use dcs_core::Renewal;
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 
-use super::{Situation, deeds, standby_answer};
+use super::{Situation, effects, standby_answer};
 use crate::decide::operator::restart::unfinished_promotion;
 use crate::decide::state::action::{Ask, Command, Task};
 use crate::decide::state::memory::RewindState;
@@ -17,7 +17,7 @@ fn paused_primary_keeps_running_after_refused_renewal() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "continue to run as primary after failing to update leader lock in DCS");
-    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
+    assert!(!effects(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
 }
 
 #[test]
@@ -29,14 +29,14 @@ fn paused_standby_holding_lock_releases_it() {
 #[test]
 fn paused_primary_keeps_running_without_lock() {
     let mut situation = Situation::primary().led_by("b").paused();
-    assert_eq!(situation.line(), "continue to run as primary without lock");
+    assert_eq!(situation.status_line(), "continue to run as primary without lock");
 }
 
 /// Must hold: SAF18
 #[test]
 fn paused_replica_does_not_take_free_lock() {
     let mut situation = Situation::replica().paused();
-    assert_eq!(situation.line(), "no action. I am (a)");
+    assert_eq!(situation.status_line(), "no action. I am (a)");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
@@ -49,10 +49,10 @@ fn requested_candidate_is_promoted_while_paused() {
 /// Must hold: case 49
 #[test]
 fn paused_primary_takes_free_lock_only_with_matching_system_id() {
-    assert_eq!(Situation::primary().paused().line(), "acquired session lock as a leader");
+    assert_eq!(Situation::primary().paused().status_line(), "acquired session lock as a leader");
     let mut foreign = Situation::primary().paused();
     foreign.obs.server.system_id = SystemId::parse("7999999999999999999");
-    assert_eq!(foreign.line(), "continue to run as primary without lock");
+    assert_eq!(foreign.status_line(), "continue to run as primary without lock");
 }
 
 /// The primary has missed a failover in an asynchronous cluster.
@@ -86,7 +86,7 @@ fn stopped_server_is_not_started_while_paused() {
     assert_eq!(decision.message, "removed leader lock because postgres is not running");
     let decision = Situation::stopped(Role::Replica).led_by("b").paused().decide();
     assert_eq!(decision.message, "postgres is not running");
-    assert!(deeds(&decision).contains(&&Command::SetState(ServerState::Stopped)));
+    assert!(effects(&decision).contains(&&Command::SetState(ServerState::Stopped)));
     assert_eq!(decision.task, None);
 }
 
@@ -115,7 +115,7 @@ fn manually_promoted_node_leads_and_former_primary_is_rewound() {
     let mut leader = Situation::primary().led_by("a");
     leader.state = decision.state;
     leader.state.repair.rewind = RewindState::Checkpoint;
-    assert!(deeds(&leader.decide()).contains(&&Command::CheckpointAfterPromotion), "a rewind from this node needs the checkpoint");
+    assert!(effects(&leader.decide()).contains(&&Command::CheckpointAfterPromotion), "a rewind from this node needs the checkpoint");
 
     let mut former = Situation::stopped(Role::Primary).led_by("b").control_state("shut down");
     former.obs.server.state = ServerState::Stopped;
@@ -129,7 +129,7 @@ fn manually_promoted_node_leads_and_former_primary_is_rewound() {
         leader_history: Some(vec![HistoryLine { timeline: 1, lsn: Lsn(900), reason: String::new(), timestamp: None, new_leader: None }]),
         namesake: None,
     });
-    assert_eq!(former.line(), "running pg_rewind from b");
+    assert_eq!(former.status_line(), "running pg_rewind from b");
 }
 
 /// Must hold: case 49, SAF16
@@ -139,7 +139,7 @@ fn system_id_mismatch_does_not_exit_agent_while_paused() {
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
     assert_eq!(decision.message, "released leader key voluntarily due to the system ID mismatch");
-    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Exit(_))));
+    assert!(!effects(&decision).iter().any(|command| matches!(command, Command::Exit(_))));
 }
 
 #[test]
@@ -156,32 +156,32 @@ fn end_of_pause_resets_rewind_state() {
 fn empty_data_directory_stays_empty_while_paused() {
     let mut situation = Situation::stopped(Role::Uninitialized).led_by("b").paused();
     situation.obs.server.data_dir = DataDir::Empty;
-    assert_eq!(situation.line(), "running with empty data directory");
+    assert_eq!(situation.status_line(), "running with empty data directory");
 }
 
 #[test]
 fn paused_replica_ignores_request_for_another_candidate() {
     let mut situation = Situation::replica().paused().requested(None, Some("b")).peer("b", standby_answer(10));
-    assert_eq!(situation.line(), "no action. I am (a)");
+    assert_eq!(situation.status_line(), "no action. I am (a)");
 }
 
 #[test]
 fn paused_primary_clears_request_for_absent_candidate() {
     let mut situation = Situation::primary().paused().requested(None, Some("gone"));
-    assert_eq!(situation.line(), "acquired session lock as a leader", "the primary then takes the free lock");
+    assert_eq!(situation.status_line(), "acquired session lock as a leader", "the primary then takes the free lock");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, Some(_)) if request.is_empty())));
 }
 
 #[test]
 fn paused_replica_ignores_switchover_without_candidate() {
     let mut situation = Situation::replica().paused().requested(Some("b"), None);
-    assert_eq!(situation.line(), "no action. I am (a)");
+    assert_eq!(situation.status_line(), "no action. I am (a)");
 }
 
 #[test]
 fn paused_leader_refuses_switchover_without_candidate() {
     let decision = Situation::primary().led_by("a").paused().requested(Some("a"), None).decide();
-    assert!(super::says(
+    assert!(super::has_log_line(
         &decision,
         crate::types::severity::Severity::Warning,
         "Switchover is possible only to a specific candidate in a paused state"
@@ -192,7 +192,7 @@ fn paused_leader_refuses_switchover_without_candidate() {
 #[test]
 fn paused_candidate_holding_lock_waits_for_its_promotion() {
     let mut situation = Situation::replica().led_by("a").paused().requested(None, Some("a"));
-    assert_eq!(situation.line(), "waiting to become primary after promote...");
+    assert_eq!(situation.status_line(), "waiting to become primary after promote...");
 }
 
 /// In maintenance mode the server's state is derived from its process.
@@ -201,7 +201,7 @@ fn paused_agent_marks_starting_server_as_running() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.obs.server.state = ServerState::Starting;
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Command::SetState(ServerState::Running)));
+    assert!(effects(&decision).contains(&&Command::SetState(ServerState::Running)));
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn revived_lock_demotes_only_primary_that_missed_failover() {
         situation.state.lock.is_verified = false;
         situation.state.lock.revived_at = Some(situation.now);
         let decision = situation.decide();
-        assert_eq!(deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))), has_missed_a_failover);
+        assert_eq!(effects(&decision).iter().any(|command| matches!(command, Command::Demote(_))), has_missed_a_failover);
     }
 }
 

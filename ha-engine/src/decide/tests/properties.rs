@@ -13,7 +13,7 @@ use crate::types::observation::{DataDir, Monitor, PeerAnswer, PeerStatus, Postma
 
 /// The random choices from which `situation` builds a `Situation`. Each number selects one of several alternatives.
 #[derive(Clone, Debug)]
-pub(super) struct Dice {
+pub(super) struct Choices {
     server: u8,
     role: u8,
     state: u8,
@@ -28,11 +28,11 @@ pub(super) struct Dice {
     flags: [bool; 10],
 }
 
-pub(super) fn dice() -> impl Strategy<Value = Dice> {
+pub(super) fn any_choices() -> impl Strategy<Value = Choices> {
     let first = (0..4u8, 0..6u8, 0..15u8, 0..4u8, (0..4u8, 0..4u8), 0..3u8);
     let second = (0..3u8, (0..5u8, 0..5u8), 0..7u8, 0..7u8, 0..4u8, any::<[bool; 10]>());
     (first, second).prop_map(|((server, role, state, leader, request, renewal), (acquisition, peers, task, rewind, critical, flags))| {
-        Dice { server, role, state, leader, request, renewal, acquisition, peers, task, rewind, critical, flags }
+        Choices { server, role, state, leader, request, renewal, acquisition, peers, task, rewind, critical, flags }
     })
 }
 
@@ -53,7 +53,7 @@ fn peer(number: u8) -> PeerAnswer {
     }
 }
 
-pub(super) fn situation(choices: &Dice) -> Situation {
+pub(super) fn situation(choices: &Choices) -> Situation {
     let roles = [Role::Primary, Role::Replica, Role::Demoted, Role::Promoted, Role::Uninitialized, Role::StandbyLeader];
     let role = roles[usize::from(choices.role)];
     let mut situation = match choices.server {
@@ -122,7 +122,7 @@ pub(super) fn situation(choices: &Dice) -> Situation {
     situation.state.server.recovering = recovering;
     situation.state.server.bootstrapping = bootstrapping;
     situation.state.server.managed = managed;
-    situation.written = written;
+    situation.writes_succeed = written;
     situation.obs.rewind_policy.rebuild_diverged = rebuild;
     situation.obs.rewind_policy.can_rewind = !rebuild;
     if !initialized {
@@ -136,7 +136,7 @@ proptest! {
 
     /// Must hold: SAF3, SAF4
     #[test]
-    fn promotion_requires_acquisition_or_renewal_in_same_cycle(choices in dice()) {
+    fn promotion_requires_acquisition_or_renewal_in_same_cycle(choices in any_choices()) {
         let mut situation = situation(&choices);
         let decision = situation.decide();
         if matches!(decision.task, Some(Task::Promote { .. })) {
@@ -153,7 +153,7 @@ proptest! {
     ///
     /// Must hold: SAF22, LIV10
     #[test]
-    fn every_decision_terminates_and_is_deterministic(choices in dice()) {
+    fn every_decision_terminates_and_is_deterministic(choices in any_choices()) {
         // `Situation::decide` asserts both properties.
         situation(&choices).decide();
     }
@@ -161,7 +161,7 @@ proptest! {
     /// The node must hold or take the lock, or be a primary in maintenance mode.
     /// Must hold: SAF17
     #[test]
-    fn request_is_cleared_only_by_lock_holder_or_paused_primary(choices in dice()) {
+    fn request_is_cleared_only_by_lock_holder_or_paused_primary(choices in any_choices()) {
         let mut situation = situation(&choices);
         situation.decide();
         let cleared = situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, _) if request.is_empty()));
@@ -172,7 +172,7 @@ proptest! {
 
     /// Must hold: SAF18
     #[test]
-    fn paused_agent_starts_stops_or_promotes_only_on_request(choices in dice()) {
+    fn paused_agent_starts_stops_or_promotes_only_on_request(choices in any_choices()) {
         let mut situation = situation(&choices).paused();
         situation.view.failover = None;
         situation.state.server.bootstrapping = false;
@@ -186,7 +186,7 @@ proptest! {
 
     /// Must hold: SAF2
     #[test]
-    fn primary_without_lock_stops_unless_paused(choices in dice()) {
+    fn primary_without_lock_stops_unless_paused(choices in any_choices()) {
         let mut situation = situation(&choices);
         situation.obs.task = None;
         situation.state.server.bootstrapping = false;
@@ -206,7 +206,7 @@ proptest! {
 
     /// Must hold: SAF14
     #[test]
-    fn data_is_removed_only_if_configured_or_requested(choices in dice()) {
+    fn data_is_removed_only_if_configured_or_requested(choices in any_choices()) {
         let mut situation = situation(&choices);
         let decision = situation.decide();
         if let Some(Task::Reinitialize { .. }) = decision.task {
@@ -219,7 +219,7 @@ proptest! {
 
     /// Must hold: SAF15
     #[test]
-    fn lock_is_released_only_when_server_cannot_write(choices in dice()) {
+    fn lock_is_released_only_when_server_cannot_write(choices in any_choices()) {
         let mut situation = situation(&choices);
         let decision = situation.decide();
         if let Some(released) = decision.commands.iter().position(|command| matches!(command, Command::ReleaseLock(_))) {
@@ -235,7 +235,7 @@ proptest! {
 
     /// Must hold: SAF19
     #[test]
-    fn standby_cluster_never_promotes_any_node(choices in dice()) {
+    fn standby_cluster_never_promotes_any_node(choices in any_choices()) {
         let mut situation = situation(&choices);
         situation.cfg.standby_cluster = super::global(json!({"standby_cluster": {"host": "elsewhere"}})).standby_cluster;
         let decision = situation.decide();
@@ -249,7 +249,7 @@ proptest! {
     }
 
     #[test]
-    fn store_outage_starts_no_task_and_demotes_no_standby(choices in dice()) {
+    fn store_outage_starts_no_task_and_demotes_no_standby(choices in any_choices()) {
         let mut situation = situation(&choices);
         situation.store_lost = true;
         let decision = situation.decide();
@@ -260,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn every_change_has_journal_record(choices in dice()) {
+    fn every_change_has_journal_record(choices in any_choices()) {
         let mut situation = situation(&choices);
         let decision = situation.decide();
         let took_lock = situation.asked.contains(&Ask::AcquireLock) || situation.asked.contains(&Ask::TakeLock);
@@ -277,7 +277,7 @@ proptest! {
     }
 
     #[test]
-    fn running_node_records_election_outcome_when_lock_is_free(choices in dice()) {
+    fn running_node_records_election_outcome_when_lock_is_free(choices in any_choices()) {
         let mut situation = situation(&choices);
         situation.store_lost = false;
         situation.obs.task = None;

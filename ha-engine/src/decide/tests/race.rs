@@ -11,7 +11,7 @@ use dcs_core::Acquisition;
 use dcs_core::model::{Lsn, MemberName, Role, Timeline};
 use serde_json::json;
 
-use super::{SYSTEM_ID, Situation, deeds, says, standby_answer};
+use super::{SYSTEM_ID, Situation, effects, has_log_line, standby_answer};
 use crate::decide::state::action::{Ask, Command, Task};
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor};
 use crate::types::severity::Severity;
@@ -50,7 +50,7 @@ fn replica_with_less_wal_does_not_take_lock() {
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
     assert!(!situation.asked.contains(&Ask::AcquireLock));
-    assert!(says(&decision, Severity::Info, "Wal position of b is ahead of my wal position"));
+    assert!(has_log_line(&decision, Severity::Info, "Wal position of b is ahead of my wal position"));
 }
 
 /// Must hold: case 19
@@ -68,7 +68,7 @@ fn running_primary_blocks_election() {
     let mut situation = Situation::replica().peer("c", alive);
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
-    assert!(says(&decision, Severity::Warning, "Primary (c) is still alive"));
+    assert!(has_log_line(&decision, Severity::Warning, "Primary (c) is still alive"));
 }
 
 /// Must hold: X3, case 22
@@ -82,7 +82,7 @@ fn running_primary_tagged_nofailover_blocks_election() {
     }
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     let mut situation = situation.peer("c", PeerAnswer::Status(PeerStatus { in_recovery: false, ..status }));
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
 }
 
 /// Must hold: X3
@@ -94,7 +94,7 @@ fn nofailover_standby_with_more_wal_does_not_block_election() {
             member.record.tags.0.insert("nofailover".to_owned(), json!(true));
         }
     }
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
 }
 
 /// Must hold: X3
@@ -110,7 +110,7 @@ fn primary_of_another_cluster_at_member_address_is_ignored() {
         (Some("superman"), Some(SYSTEM_ID), PROMOTED),
     ] {
         let status = PeerStatus { scope: scope.map(str::to_owned), system_id: system_id.map(str::to_owned), ..primary.clone() };
-        assert_eq!(Situation::replica().peer("c", PeerAnswer::Status(status)).line(), expected, "{scope:?} {system_id:?}");
+        assert_eq!(Situation::replica().peer("c", PeerAnswer::Status(status)).status_line(), expected, "{scope:?} {system_id:?}");
     }
 }
 
@@ -121,9 +121,9 @@ fn replica_exceeding_lag_limit_does_not_take_lock() {
     situation.view.status.last_lsn = Lsn(1000 + 1_048_577);
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
-    assert!(says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"));
+    assert!(has_log_line(&decision, Severity::Info, "My wal position exceeds maximum replication lag"));
     situation.view.status.last_lsn = Lsn(1000 + 1_048_576);
-    assert_eq!(situation.line(), PROMOTED, "a lag equal to the limit is allowed");
+    assert_eq!(situation.status_line(), PROMOTED, "a lag equal to the limit is allowed");
 }
 
 /// Must hold: X2, case 23
@@ -131,14 +131,14 @@ fn replica_exceeding_lag_limit_does_not_take_lock() {
 fn wal_on_abandoned_timeline_counts_only_up_to_switch_point() {
     let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(5000), 1));
     situation.own_timeline = Some(Timeline(2));
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
 }
 
 /// Must hold: X2
 #[test]
 fn node_on_abandoned_timeline_defers_to_newest_timeline() {
     let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(820), 2));
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
 }
 
 fn with_nofailover(answer: PeerAnswer) -> PeerAnswer {
@@ -163,7 +163,7 @@ fn node_on_abandoned_timeline_flags_its_misleading_position() {
     assert!(!misleads(case(1001, 2)), "b is ahead by both LSN and timeline");
     assert!(!misleads(case(1001, 1)), "no member is on a newer timeline");
     let mut before_the_switch = case(700, 2);
-    assert_eq!(before_the_switch.line(), PROMOTED, "b has not reached the switch point");
+    assert_eq!(before_the_switch.status_line(), PROMOTED, "b has not reached the switch point");
     let mut down = case(0, 2);
     assert!(!down.decide().state.timelines.misleads_by_position, "the server of b is not running");
 }
@@ -195,7 +195,7 @@ fn ineligible_node_still_flags_its_misleading_position() {
     let mut checked = Situation::replica().history(&[(1, 800)]).peer("b", newer());
     checked.cfg = super::global(json!({"check_timeline": true}));
     let decision = checked.decide();
-    assert!(says(&decision, Severity::Info, "My timeline 1 is behind last known cluster timeline 2"));
+    assert!(has_log_line(&decision, Severity::Info, "My timeline 1 is behind last known cluster timeline 2"));
     assert!(decision.state.timelines.misleads_by_position);
 
     let mut lagging = Situation::replica().history(&[(1, 800)]).peer("b", newer());
@@ -203,7 +203,7 @@ fn ineligible_node_still_flags_its_misleading_position() {
     lagging.view.status.last_lsn = Lsn(820);
     let decision = lagging.decide();
     assert!(
-        says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"),
+        has_log_line(&decision, Severity::Info, "My wal position exceeds maximum replication lag"),
         "the lag check counts the position only up to the switch point"
     );
     assert!(decision.state.timelines.misleads_by_position);
@@ -232,17 +232,17 @@ fn nofailover_in_response_is_ignored_on_abandoned_timeline() {
     // This node is on timeline 2 at 1000. Timeline 1 ended at 800, so a node at 5000 on it counts as 800.
     let mut newest = Situation::replica().history(&[(1, 800)]).peer("b", with_nofailover(on_timeline(standby_answer(5000), 1)));
     newest.own_timeline = Some(Timeline(2));
-    assert_eq!(newest.line(), PROMOTED);
+    assert_eq!(newest.status_line(), PROMOTED);
 
     // Both nodes are on the abandoned timeline. `b` is ahead, and reports the tag only for Patroni.
     let mut abandoned = Situation::replica().history(&[(1, 5000)]).peer("b", with_nofailover(on_timeline(standby_answer(1001), 1)));
     let decision = abandoned.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
-    assert!(says(&decision, Severity::Info, "Wal position of b is ahead of my wal position"));
+    assert!(has_log_line(&decision, Severity::Info, "Wal position of b is ahead of my wal position"));
 
     // On the newest timeline the tag has its usual meaning.
     let mut tagged = Situation::replica().peer("b", with_nofailover(standby_answer(1001)));
-    assert_eq!(tagged.line(), PROMOTED);
+    assert_eq!(tagged.status_line(), PROMOTED);
 }
 
 /// Must hold: X2
@@ -250,12 +250,12 @@ fn nofailover_in_response_is_ignored_on_abandoned_timeline() {
 fn candidate_on_abandoned_timeline_uses_tags_in_member_key() {
     let case = || Situation::replica().history(&[(1, 800)]).requested(Some("b"), Some("c"));
     let mut tagged_for_patroni = case().peer("c", with_nofailover(on_timeline(standby_answer(900), 1)));
-    assert!(says(&tagged_for_patroni.decide(), Severity::Info, "switchover: to c, i am a"));
+    assert!(has_log_line(&tagged_for_patroni.decide(), Severity::Info, "switchover: to c, i am a"));
     let mut tagged = case().peer("c", with_nofailover(on_timeline(standby_answer(900), 2)));
-    assert!(says(&tagged.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
+    assert!(has_log_line(&tagged.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
     let mut tagged_in_key = case().peer("c", on_timeline(standby_answer(900), 1));
     tagged_in_key.view.members[2].record.tags.0.insert("nofailover".to_owned(), json!(true));
-    assert!(says(&tagged_in_key.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
+    assert!(has_log_line(&tagged_in_key.decide(), Severity::Warning, "switchover: member c is not allowed to promote"));
 }
 
 /// The response of a `nofailover` member is checked only for a running primary.
@@ -276,9 +276,9 @@ fn higher_priority_wins_only_at_equal_positions() {
         status.tags.0.insert("failover_priority".to_owned(), json!(5));
         Situation::replica().peer("b", PeerAnswer::Status(status))
     };
-    assert_eq!(against(1000).line(), NOT_HEALTHIEST);
-    assert_eq!(against(999).line(), PROMOTED, "a higher position wins over a higher priority");
-    assert_eq!(remembered_leader(against(1000), "b").line(), PROMOTED, "the former leader's priority is ignored");
+    assert_eq!(against(1000).status_line(), NOT_HEALTHIEST);
+    assert_eq!(against(999).status_line(), PROMOTED, "a higher position wins over a higher priority");
+    assert_eq!(remembered_leader(against(1000), "b").status_line(), PROMOTED, "the former leader's priority is ignored");
 }
 
 /// Must hold: case 28
@@ -286,7 +286,7 @@ fn higher_priority_wins_only_at_equal_positions() {
 fn last_remaining_cascading_standby_takes_over() {
     let mut situation = remembered_leader(Situation::replica().tagged("replicatefrom", json!("b")), "b");
     situation.view.members.retain(|member| member.name == "a");
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
 }
 
 /// Must hold: case 29
@@ -294,10 +294,10 @@ fn last_remaining_cascading_standby_takes_over() {
 fn failed_pre_promote_excludes_node_for_one_ttl() {
     let mut situation = Situation::replica();
     situation.state.lock.released_at = Some(situation.now);
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
     situation.now = situation.now + situation.cfg.ttl;
     situation.acquisition = Ok(Acquisition::Won(dcs_core::LeaderLease::granted(situation.now, situation.cfg.ttl)));
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
 }
 
 /// A leader was suspended beyond its lease. It returns after its successor lost the store before writing `/history`.
@@ -309,7 +309,7 @@ fn primary_retakes_lock_only_if_it_is_leader_in_sync_key() {
     let decision = situation.decide();
     assert_eq!(decision.message, "demoting self because i am not the healthiest node");
     situation.view.sync.record.leader = Some(MemberName::from("a"));
-    assert_eq!(situation.line(), "acquired session lock as a leader");
+    assert_eq!(situation.status_line(), "acquired session lock as a leader");
 }
 
 /// Must hold: case 21
@@ -318,7 +318,7 @@ fn primary_on_old_timeline_does_not_retake_lock() {
     let mut situation = Situation::primary().history(&[(1, 800)]);
     let decision = situation.decide();
     assert_eq!(decision.message, "demoting self because i am not the healthiest node");
-    assert!(says(&decision, Severity::Warning, "My timeline 1 is behind last known cluster timeline 2"));
+    assert!(has_log_line(&decision, Severity::Warning, "My timeline 1 is behind last known cluster timeline 2"));
 }
 
 /// Must hold: case 19
@@ -334,10 +334,10 @@ fn primary_takes_free_lock_without_polling_members() {
 #[test]
 fn nofailover_node_follows_instead_of_taking_lock() {
     let mut situation = Situation::replica().tagged("nofailover", json!(true));
-    assert_eq!(situation.line(), "following a different leader because I am not allowed to promote");
+    assert_eq!(situation.status_line(), "following a different leader because I am not allowed to promote");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WaitForLock(_))), "the node waits for another member to take the lock");
     let conflicting_tags = |nofailover: bool, priority: u64| {
-        Situation::replica().tagged("nofailover", json!(nofailover)).tagged("failover_priority", json!(priority)).line()
+        Situation::replica().tagged("nofailover", json!(nofailover)).tagged("failover_priority", json!(priority)).status_line()
     };
     assert_eq!(conflicting_tags(false, 0), PROMOTED);
     assert_eq!(conflicting_tags(true, 5), "following a different leader because I am not allowed to promote");
@@ -369,21 +369,21 @@ fn other_members_defer_to_eligible_candidate() {
     let mut situation = Situation::replica().requested(Some("b"), Some("c")).peer("c", standby_answer(10));
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
-    assert!(says(&decision, Severity::Info, "switchover: to c, i am a"));
+    assert!(has_log_line(&decision, Severity::Info, "switchover: to c, i am a"));
 }
 
 /// Must hold: case 84
 #[test]
 fn unreachable_candidate_is_skipped() {
     let mut situation = Situation::replica().requested(Some("b"), Some("c"));
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
 }
 
 /// Must hold: case 84
 #[test]
 fn leader_that_stepped_down_defers_to_other_members() {
     let mut situation = Situation::replica().requested(Some("a"), None).peer("b", standby_answer(1000));
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
 }
 
 #[test]
@@ -391,9 +391,9 @@ fn switchover_does_not_wait_for_member_that_lost_store() {
     for (leader, candidate) in [("a", None), ("b", Some("c"))] {
         let mut situation =
             remembered_leader(Situation::replica(), leader).requested(Some(leader), candidate).peer("c", standby_answer(1000));
-        assert_eq!(situation.line(), NOT_HEALTHIEST);
+        assert_eq!(situation.status_line(), NOT_HEALTHIEST);
         situation.view.members.retain(|member| member.name != "c");
-        assert_eq!(situation.line(), PROMOTED);
+        assert_eq!(situation.status_line(), PROMOTED);
     }
 }
 
@@ -402,7 +402,7 @@ fn only_clean_handover_shortens_poll_timeout() {
     for (leader, role, is_brief) in [(Some("b"), "demoted", true), (Some("b"), "primary", false), (None, "demoted", false)] {
         let mut situation = Situation::replica().requested(leader, None);
         situation.view.members[1].record.role = Some(role.to_owned());
-        assert_eq!(situation.line(), PROMOTED);
+        assert_eq!(situation.status_line(), PROMOTED);
         assert_eq!(situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_))), !is_brief);
     }
 }
@@ -411,19 +411,19 @@ fn only_clean_handover_shortens_poll_timeout() {
 #[test]
 fn former_leader_retakes_lock_if_no_member_is_eligible() {
     let mut situation = Situation::replica().requested(Some("a"), None);
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
 }
 
 #[test]
 fn switchover_winner_needs_all_wal_of_former_leader() {
     let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(1000)).peer("c", standby_answer(900));
     situation.view.status.last_lsn = Lsn(1000);
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.status_line(), PROMOTED);
     situation.view.status.last_lsn = Lsn(10_000_000);
-    assert_eq!(situation.line(), NOT_HEALTHIEST, "the former leader can still send the WAL that this node lacks");
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST, "the former leader can still send the WAL that this node lacks");
     situation.view.members.retain(|member| member.name != "b");
     situation.view.status.last_lsn = Lsn(2000);
-    assert_eq!(situation.line(), PROMOTED, "without the former leader this is a failover");
+    assert_eq!(situation.status_line(), PROMOTED, "without the former leader this is a failover");
 }
 
 /// Must hold: SAF23
@@ -433,12 +433,12 @@ fn node_on_older_timeline_does_not_win_switchover() {
         let mut situation = Situation::replica().requested(Some("b"), None).peer("c", standby_answer(900));
         situation.view.status.last_lsn = Lsn(950);
         situation.state.timelines.last_primary = Some(("b".into(), Timeline(timeline)));
-        assert_eq!(situation.line(), line);
+        assert_eq!(situation.status_line(), line);
     }
     let mut restarted = Situation::replica().requested(Some("b"), None).history(&[(1, 900)]);
     restarted.view.status.last_lsn = Lsn(950);
     restarted.view.history.as_mut().expect("a history").lines[0].new_leader = Some("b".to_owned());
-    assert_eq!(restarted.line(), NOT_HEALTHIEST, "an agent that never saw the primary reads its timeline from /history");
+    assert_eq!(restarted.status_line(), NOT_HEALTHIEST, "an agent that never saw the primary reads its timeline from /history");
 }
 
 /// Must hold: SAF23
@@ -447,7 +447,7 @@ fn former_leader_does_not_defer_to_candidate_on_older_timeline() {
     for (timeline, line) in [(1, NOT_HEALTHIEST), (2, PROMOTED)] {
         let mut situation = Situation::replica().requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
         situation.state.timelines.last_primary = Some(("a".into(), Timeline(timeline)));
-        assert_eq!(situation.line(), line);
+        assert_eq!(situation.status_line(), line);
     }
 }
 
@@ -457,12 +457,12 @@ fn former_leader_does_not_defer_to_candidate_on_older_timeline() {
 fn former_leader_with_more_wal_wins_despite_switchover() {
     let mut former = Situation::replica().requested(Some("a"), None).peer("b", standby_answer(999));
     former.view.status.last_lsn = Lsn(900);
-    assert_eq!(former.line(), PROMOTED);
+    assert_eq!(former.status_line(), PROMOTED);
 
     let mut other = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(1001));
     other.view.status.last_lsn = Lsn(900);
     other.view.members.iter_mut().for_each(|member| member.record.role = Some("replica".to_owned()));
-    assert_eq!(other.line(), NOT_HEALTHIEST);
+    assert_eq!(other.status_line(), NOT_HEALTHIEST);
     other.state.lock.free_since = Some(other.now);
     other.now = other.now + other.cfg.ttl;
     other.decide();
@@ -486,7 +486,7 @@ fn lag_limit_applies_when_leader_fails_during_switchover() {
         let mut situation = Situation::replica().requested(Some("b"), candidate);
         situation.view.members.retain(|member| member.name != "b");
         situation.view.status.last_lsn = Lsn(10_000_000);
-        assert_eq!(situation.line(), NOT_HEALTHIEST, "{candidate:?}");
+        assert_eq!(situation.status_line(), NOT_HEALTHIEST, "{candidate:?}");
     }
 }
 
@@ -495,14 +495,14 @@ fn lag_limit_applies_when_leader_fails_during_switchover() {
 fn election_polls_members_of_last_view_with_leader() {
     let mut situation = remembered_leader(Situation::replica().peer("b", standby_answer(2000)), "c");
     situation.view.members.retain(|member| member.name == "a");
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
 }
 
 #[test]
 fn standby_with_unknown_position_does_not_take_lock() {
     let mut situation = Situation::replica();
     situation.obs.server.monitor = Monitor::Failed;
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
 }
 
 #[test]
@@ -510,11 +510,11 @@ fn promotion_waits_until_stale_sync_key_is_deleted() {
     let mut situation = Situation::replica();
     situation.view.sync.revision = Some(dcs_core::model::Revision::from(3_i64));
     situation.view.sync.record.leader = Some(MemberName::from("b"));
-    situation.written = false;
+    situation.writes_succeed = false;
     let decision = situation.decide();
     assert_eq!(decision.message, "Postponing promotion because synchronous replication state was updated by somebody else");
     assert_eq!(decision.task, None);
-    assert!(deeds(&decision).iter().all(|command| !matches!(command, Command::SetRole(Role::Promoted))));
+    assert!(effects(&decision).iter().all(|command| !matches!(command, Command::SetRole(Role::Promoted))));
 }
 
 /// Must hold: case 24
@@ -522,7 +522,7 @@ fn promotion_waits_until_stale_sync_key_is_deleted() {
 fn starting_server_does_not_take_lock() {
     let mut situation = Situation::replica();
     situation.obs.server.state = dcs_core::model::ServerState::Starting;
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
@@ -532,11 +532,11 @@ fn check_timeline_excludes_old_or_unknown_timeline() {
     situation.cfg = super::global(json!({"check_timeline": true}));
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
-    assert!(says(&decision, Severity::Info, "My timeline 1 is behind last known cluster timeline 2"));
+    assert!(has_log_line(&decision, Severity::Info, "My timeline 1 is behind last known cluster timeline 2"));
     let mut situation = Situation::replica();
     situation.cfg = super::global(json!({"check_timeline": true}));
     situation.own_timeline = None;
-    assert!(says(&situation.decide(), Severity::Info, "Can not figure out my timeline"));
+    assert!(has_log_line(&situation.decide(), Severity::Info, "Can not figure out my timeline"));
 }
 
 #[test]
@@ -546,7 +546,7 @@ fn node_with_unknown_timeline_compares_only_lsns() {
     assert_eq!(situation.decide_after_reservation().message, PROMOTED);
     let mut situation = Situation::replica().peer("b", on_timeline(standby_answer(1001), 7));
     situation.own_timeline = None;
-    assert_eq!(situation.line(), NOT_HEALTHIEST);
+    assert_eq!(situation.status_line(), NOT_HEALTHIEST);
 }
 
 #[test]

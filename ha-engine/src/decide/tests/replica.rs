@@ -3,11 +3,11 @@
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, Timeline};
 use serde_json::json;
 
-use super::{Situation, deeds};
+use super::{Situation, effects};
 use crate::decide::state::action::{Ask, Command, Decision, DemoteKind, Task};
 use crate::decide::state::memory::RewindState;
-use crate::decide::state::shared_timeline::{Compared, SharedTimeline};
-use crate::decide::upstream::plan_nobody;
+use crate::decide::state::shared_timeline::{ComparisonOutcome, SharedTimeline};
+use crate::decide::upstream::plan_without_upstream;
 use crate::types::observation::{Monitor, TaskKind};
 use crate::types::server::{DivergenceFacts, RecoveryDiff, TimelineCollision};
 
@@ -35,7 +35,7 @@ fn replica_follows_leader() {
 fn primary_stops_immediately_when_another_node_leads() {
     let decision = Situation::primary().led_by("b").decide();
     assert_eq!(decision.message, "demoting self because I do not have the lock and I was a leader");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
     assert_eq!(decision.state.repair.rewind, RewindState::Check);
 }
 
@@ -44,7 +44,7 @@ fn upstream_is_changed_by_reload_when_possible() {
     let mut situation = Situation::replica().led_by("b");
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
-    assert!(deeds(&decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.slot.as_deref() == Some("a"))));
+    assert!(effects(&decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.slot.as_deref() == Some("a"))));
     assert_eq!(decision.state.repair.rewind, RewindState::Check);
 }
 
@@ -79,7 +79,7 @@ fn replica_keeps_following_leader_without_member_key() {
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
-    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::FollowByReload(_))), "the replica keeps its upstream");
+    assert!(!effects(&decision).iter().any(|command| matches!(command, Command::FollowByReload(_))), "the replica keeps its upstream");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
@@ -123,9 +123,9 @@ fn unrewindable_replica_is_reinitialized_if_configured() {
     let mut situation = Situation::replica().led_by("b");
     situation.state.repair.rewind = RewindState::Need;
     situation.obs.rewind_policy.can_rewind = false;
-    assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
+    assert_eq!(situation.status_line(), "no action. I am (a), a secondary, and following a leader (b)");
     situation.obs.rewind_policy.rebuild_diverged = true;
-    assert_eq!(situation.line(), "reinitializing due to diverged timelines");
+    assert_eq!(situation.status_line(), "reinitializing due to diverged timelines");
 }
 
 /// Must hold: case 51
@@ -185,7 +185,7 @@ fn timeline_is_read_every_cycle_without_wal_receiver() {
 #[test]
 fn standby_compares_histories_before_following_leader() {
     let follows = |decision: &Decision| {
-        deeds(decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.upstream.is_some()))
+        effects(decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.upstream.is_some()))
     };
     let led_on = |timeline: u32, role: &str| {
         let mut situation = Situation::replica().led_by("b");
@@ -200,7 +200,10 @@ fn standby_compares_histories_before_following_leader() {
     // The leader is not promoted yet. It has no WAL for this standby, and its next timeline is unknown.
     let waiting = led_on(1, "replica").decide();
     assert!(!follows(&waiting) && waiting.watch_members && waiting.state.repair.rewind == RewindState::Check);
-    assert!(deeds(&waiting).contains(&&Command::FollowByReload(plan_nobody())), "the standby disconnects from its former upstream");
+    assert!(
+        effects(&waiting).contains(&&Command::FollowByReload(plan_without_upstream())),
+        "the standby disconnects from its former upstream"
+    );
     assert_eq!(waiting.message, "not following b yet: it is on an older timeline, and the timelines cannot be compared now");
     // An agent that has just started first reads the timeline from its server.
     let mut new_agent = led_on(1, "replica");
@@ -214,7 +217,7 @@ fn standby_compares_histories_before_following_leader() {
     collision.obs.rewind_policy.rebuild_diverged = true;
     collision.divergence =
         diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(TimelineCollision::BeganOtherwise), ..facts });
-    assert_eq!(collision.line(), "reinitializing due to diverged timelines");
+    assert_eq!(collision.status_line(), "reinitializing due to diverged timelines");
     // The comparison gets no response, or the leader's timeline is newer. The standby follows in both cases.
     assert!(follows(&led_on(2, "primary").decide()));
     assert!(follows(&led_on(3, "replica").decide()));
@@ -226,7 +229,7 @@ fn paused_replay_is_resumed() {
     if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
         standby.replay_paused = true;
     }
-    assert!(deeds(&situation.decide()).contains(&&Command::ResumeReplay));
+    assert!(effects(&situation.decide()).contains(&&Command::ResumeReplay));
 }
 
 /// The node's timeline 2 and the leader's share only their ID.
@@ -241,14 +244,14 @@ fn timeline_id_collision_stops_standby_until_reinitialized() {
     running.divergence = collision();
     let decision = running.decide();
     assert_eq!(decision.message, "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader");
-    assert_eq!((deeds(&decision), decision.state.repair.rewind), (vec![&Command::StopImmediately], RewindState::Failed));
+    assert_eq!((effects(&decision), decision.state.repair.rewind), (vec![&Command::StopImmediately], RewindState::Failed));
     // The server stays down, and the agent does not retry.
     let mut stopped = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
     stopped.state = decision.state;
     assert_eq!(stopped.decide().task, None);
 
     running.obs.rewind_policy.rebuild_diverged = true;
-    assert_eq!(running.line(), "reinitializing due to diverged timelines");
+    assert_eq!(running.status_line(), "reinitializing due to diverged timelines");
 }
 
 /// Must hold: case 59
@@ -259,7 +262,7 @@ fn diverged_standby_that_cannot_start_is_rewound() {
     situation.obs.server.monitor = Monitor::NotAsked;
     situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged();
-    assert_eq!(situation.line(), "running pg_rewind from b");
+    assert_eq!(situation.status_line(), "running pg_rewind from b");
 }
 
 /// The agent never saw this server's timeline, and the leader may have been promoted again meanwhile.
@@ -287,7 +290,7 @@ fn adopting_standby_triggers_divergence_check_and_on_start() {
     let decision = situation.decide();
     assert_eq!(decision.state.repair.rewind, RewindState::Check);
     assert!(decision.state.server.managed);
-    assert!(deeds(&decision).contains(&&Command::Call(crate::types::server::CallbackEvent::Start)));
+    assert!(effects(&decision).contains(&&Command::Call(crate::types::server::CallbackEvent::Start)));
     assert_eq!(situation.obs.server.role, Role::Replica);
 }
 
@@ -297,8 +300,8 @@ fn promotion_in_progress_stops_when_another_node_leads() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.role = Role::Promoted;
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
-    assert!(!deeds(&decision).contains(&&Command::SetRole(Role::Replica)), "the role stays `promoted` until the server has stopped");
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(!effects(&decision).contains(&&Command::SetRole(Role::Replica)), "the role stays `promoted` until the server has stopped");
 }
 
 /// Must hold: X25
@@ -307,7 +310,7 @@ fn starting_standby_disconnects_from_former_leader() {
     let disconnects = |state, diff| {
         let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
         (situation.obs.server.state, situation.obs.server.since, situation.recovery_diff) = (state, situation.now, diff);
-        deeds(&situation.decide()).contains(&&Command::FollowByReload(plan_nobody()))
+        effects(&situation.decide()).contains(&&Command::FollowByReload(plan_without_upstream()))
     };
     assert!(disconnects(ServerState::Starting, RecoveryDiff::Reload));
     assert!(!disconnects(ServerState::Starting, RecoveryDiff::None), "the standby already follows the leader");
@@ -321,7 +324,7 @@ fn standby_on_newer_timeline_than_leader_is_rewound() {
     situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(2)));
     situation.state.timelines.own = Some(Timeline(3));
     situation.divergence = diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(3), ..facts });
-    assert_eq!(situation.line(), "running pg_rewind from b");
+    assert_eq!(situation.status_line(), "running pg_rewind from b");
 }
 
 /// Must hold: X25
@@ -334,8 +337,9 @@ fn refused_comparison_does_not_clear_earlier_divergence() {
             (member.record.timeline, member.record.role) = (Some(Timeline(2)), Some("primary".to_owned()));
         }
         let diverged_from = diverged_from.map(str::to_owned);
-        situation.state.timelines.shared = SharedTimeline { last_comparison: Compared::Refused, diverged_from, ..Default::default() };
-        situation.line().starts_with("not following b yet")
+        situation.state.timelines.shared =
+            SharedTimeline { last_comparison: ComparisonOutcome::Refused, diverged_from, ..Default::default() };
+        situation.status_line().starts_with("not following b yet")
     };
     assert_eq!([Some("b"), Some("c"), None].map(waits), [true, false, false]);
 }
@@ -351,8 +355,8 @@ fn failed_comparison_during_crash_recovery_delays_following() {
         for member in &mut situation.view.members {
             (member.record.timeline, member.record.role) = (Some(Timeline(2)), Some("primary".to_owned()));
         }
-        situation.state.timelines.shared = SharedTimeline { last_comparison: Compared::Refused, ..Default::default() };
-        situation.line().starts_with("not following b yet")
+        situation.state.timelines.shared = SharedTimeline { last_comparison: ComparisonOutcome::Refused, ..Default::default() };
+        situation.status_line().starts_with("not following b yet")
     };
     assert_eq!(["in production", "in crash recovery", "in archive recovery"].map(waits), [true, true, false]);
 }
@@ -373,7 +377,7 @@ fn streaming_from_former_leader_does_not_validate_new_leader() {
         let mut situation = streaming_under(leader);
         situation.state.timelines.shared = streaming_under("b").decide().state.timelines.shared;
         situation.recovery_diff = RecoveryDiff::Reload;
-        situation.line().starts_with("not following")
+        situation.status_line().starts_with("not following")
     };
     assert_eq!(["b", "c"].map(waits), [false, true]);
 }
@@ -386,7 +390,7 @@ fn cascading_standby_is_compared_with_every_new_leader() {
     situation.state.cluster.last_locked_view = Some(situation.view.clone().into());
     assert_eq!(situation.decide().task, None);
     situation.state.cluster.last_locked_view = Some(Situation::replica().led_by("c").view.into());
-    assert_eq!(situation.line(), "running pg_rewind from b");
+    assert_eq!(situation.status_line(), "running pg_rewind from b");
 }
 
 /// The lock is free, and the standby's timeline has not been compared with a leader's.

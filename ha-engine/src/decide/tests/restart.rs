@@ -6,7 +6,7 @@ use dcs_core::model::{PendingRestart, ScheduledTime};
 use jiff::tz::Offset;
 use serde_json::{Map, Value, json};
 
-use super::{Situation, says};
+use super::{Situation, has_log_line};
 use crate::decide::journal::Rule;
 use crate::decide::operator::restart::refusal;
 use crate::decide::state::action::Task;
@@ -31,7 +31,7 @@ fn leader() -> Situation {
 #[test]
 fn scheduled_restart_waits_on_timer_while_lock_is_renewed() {
     let far = with_scheduled_restart(leader(), 100, json!({})).decide();
-    assert!(says(&far, Severity::Info, "Awaiting restart at 2027-01-15T08:01:40+00:00 (in 100 seconds)"));
+    assert!(has_log_line(&far, Severity::Info, "Awaiting restart at 2027-01-15T08:01:40+00:00 (in 100 seconds)"));
     assert_eq!((far.wake_at, far.task), (None, None));
 
     let mut soon = with_scheduled_restart(leader(), 4, json!({}));
@@ -61,11 +61,11 @@ fn due_restart_runs_once_on_leader_and_replica() {
 #[test]
 fn stale_or_superseded_restart_is_dropped_and_logged() {
     let stale = with_scheduled_restart(leader(), -16, json!({})).decide();
-    assert!(says(&stale, Severity::Warning, "Found a stale restart value, cleaning up:"));
+    assert!(has_log_line(&stale, Severity::Warning, "Found a stale restart value, cleaning up:"));
     let mut other = with_scheduled_restart(leader(), 100, json!({}));
     other.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 };
     let restarted = other.decide();
-    assert!(says(&restarted, Severity::Info, "Cancelling scheduled restart: postgres restart has already happened at 2"));
+    assert!(has_log_line(&restarted, Severity::Info, "Cancelling scheduled restart: postgres restart has already happened at 2"));
     for decision in [stale, restarted] {
         assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_none());
         assert!(decision.journal.iter().any(|record| record.rule == Rule::RestartDropped));
@@ -130,8 +130,8 @@ fn scheduled_switchover_of_former_leader_is_cleared_when_due() {
         key.request.scheduled_at = Some(ScheduledTime::new(situation.wall, Offset::UTC));
     }
     let decision = situation.decide();
-    assert!(says(&decision, Severity::Warning, "switchover: leader name does not match: b != a"));
-    assert!(says(&decision, Severity::Info, "Cleaning up failover key") && decision.task.is_none());
+    assert!(has_log_line(&decision, Severity::Warning, "switchover: leader name does not match: b != a"));
+    assert!(has_log_line(&decision, Severity::Info, "Cleaning up failover key") && decision.task.is_none());
 }
 
 #[test]

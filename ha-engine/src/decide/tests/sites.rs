@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, Sites};
 use serde_json::json;
 
-use super::{Situation, global, says, standby_answer};
+use super::{Situation, global, has_log_line, standby_answer};
 use crate::decide::state::action::Task;
 use crate::decide::state::sites::SiteState;
 use crate::decide::upstream::clone_node;
@@ -134,6 +134,6 @@ fn member_name_unusable_for_synchronous_standby_is_reported() {
         situation.obs.synchronous = Some(Default::default());
         situation.view.members.push(super::member(&name));
         let line = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
-        assert!(says(&situation.decide(), Severity::Warning, &line));
+        assert!(has_log_line(&situation.decide(), Severity::Warning, &line));
     }
 }

@@ -7,7 +7,7 @@ use dcs_core::model::{Lsn, Role, Status};
 use serde_json::json;
 
 use super::desired_slots::{logical, slot};
-use super::{Situation, deeds, global, lease, says};
+use super::{Situation, effects, global, has_log_line, lease};
 use crate::decide::memory::{Memory, RewindState};
 use crate::decide::state::action::{Command, Decision};
 use crate::types::observation::{Postmaster, SlotObservation};
@@ -57,7 +57,7 @@ fn restarted_leader_agent_keeps_server_lock_and_retained_slots() {
     assert!(decision.state.lock.lease.is_some());
     assert_eq!(decision.task, None);
     let changes: Vec<_> =
-        deeds(&decision).into_iter().filter(|command| !matches!(command, Command::Call(_) | Command::CheckpointAfterPromotion)).collect();
+        effects(&decision).into_iter().filter(|command| !matches!(command, Command::Call(_) | Command::CheckpointAfterPromotion)).collect();
     assert_eq!(changes, Vec::<&Command>::new(), "no slot is created or dropped, and the role does not change");
     let status = written(&decision);
     assert_eq!(status.retain_slots, ["a", "b", "c", "gone"]);
@@ -80,7 +80,7 @@ fn retention_timer_of_absent_member_starts_at_first_view() {
     }
     situation.now = begin + Duration::from_secs(60);
     let decision = cycle(&mut situation);
-    assert!(says(&decision, Severity::Info, "Replication slot 'gone' for absent cluster member is expired after 60 sec."));
+    assert!(has_log_line(&decision, Severity::Info, "Replication slot 'gone' for absent cluster member is expired after 60 sec."));
     assert_eq!(situation.view.status.retain_slots, ["a", "b", "c"]);
     let decision = cycle(&mut situation);
     assert_eq!(plan(&decision).map(|plan| plan.drop.iter().map(|drop| drop.name.as_str()).collect()), Some(vec!["gone"]));

@@ -47,7 +47,7 @@ fn standby_leader() -> Situation {
 
 /// Returns the commands that change something, except for slot maintenance, which accompanies most decisions.
 fn effects_without_slots(decision: &Decision) -> Vec<&Command> {
-    super::deeds(decision).into_iter().filter(|command| !matches!(command, Command::MaintainSlots(_))).collect()
+    super::effects(decision).into_iter().filter(|command| !matches!(command, Command::MaintainSlots(_))).collect()
 }
 
 fn compared_plan(situation: &Situation) -> Option<FollowPlan> {
@@ -109,7 +109,7 @@ fn standby_cluster_needs_neither_slot_nor_remote_host() {
 #[test]
 fn paused_standby_cluster_keeps_upstreams_and_leader_lock() {
     let mut leaderless = Situation::replica().standby_cluster().paused();
-    assert_eq!(leaderless.line(), "no action. I am (a)");
+    assert_eq!(leaderless.status_line(), "no action. I am (a)");
     assert_eq!(compared_plan(&leaderless), None, "the upstream is not changed");
 
     let mut leader = standby_leader().paused();
@@ -118,7 +118,7 @@ fn paused_standby_cluster_keeps_upstreams_and_leader_lock() {
     assert!(leader.asked.contains(&Ask::RenewLock));
     assert!(!decision.commands.iter().any(|command| matches!(command, Command::ReleaseLock(_) | Command::SetRole(_))));
     let mut named = standby_leader().paused().requested(None, Some("a"));
-    assert_eq!(named.line(), LEADING, "a standby leader does not wait to become primary");
+    assert_eq!(named.status_line(), LEADING, "a standby leader does not wait to become primary");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn standby_leader_keeps_running_after_refused_renewal() {
 
 #[test]
 fn replica_status_line_names_standby_leader() {
-    assert_eq!(Situation::replica().led_by("b").standby_cluster().line(), FOLLOWING);
+    assert_eq!(Situation::replica().led_by("b").standby_cluster().status_line(), FOLLOWING);
 }
 /// Must hold: case 91
 #[test]
@@ -222,11 +222,11 @@ fn synchronous_mode_has_no_effect_in_standby_cluster() {
     leader.cfg = global(document);
     leader.view.sync.record.leader = Some("a".into());
     leader.view.sync.record.standbys = vec!["c".into()];
-    assert_eq!(leader.line(), "switchover: demoting myself");
+    assert_eq!(leader.status_line(), "switchover: demoting myself");
 
     let mut stale_key = standby_leader();
     stale_key.view.sync.record.leader = Some("b".into());
-    assert_eq!(stale_key.line(), LEADING);
+    assert_eq!(stale_key.status_line(), LEADING);
     assert!(stale_key.asked.contains(&Ask::DeleteSync(None)), "a stale /sync would block this node when the cluster is promoted");
 }
 
@@ -257,7 +257,7 @@ fn standby_cluster_election_compares_only_lsns() {
 fn replica_keeps_upstream_if_standby_leader_has_no_member_key() {
     let mut situation = Situation::replica().led_by("b").standby_cluster();
     situation.view.members.retain(|member| member.name != "b");
-    assert_eq!(situation.line(), "continue following the old known standby leader");
+    assert_eq!(situation.status_line(), "continue following the old known standby leader");
     assert_eq!(compared_plan(&situation), None);
 }
 
@@ -350,9 +350,9 @@ fn first_node_clones_remote_member() {
     assert!(decision.state.server.bootstrapping && decision.state.server.critical == Critical::Pending);
 
     situation.view.initialize = Some(String::new());
-    assert_eq!(situation.line(), "waiting for standby_leader to bootstrap");
+    assert_eq!(situation.status_line(), "waiting for standby_leader to bootstrap");
     situation.obs.server.data_dir = DataDir::HalfCopy;
-    assert_eq!(situation.line(), "trying to bootstrap a new standby leader", "this node resumes its own interrupted bootstrap");
+    assert_eq!(situation.status_line(), "trying to bootstrap a new standby leader", "this node resumes its own interrupted bootstrap");
     situation.obs.server.data_dir = DataDir::Empty;
     situation.view.initialize = Some("7000000000000000001".to_owned());
     situation.obs.has_leaderless_method = true;
@@ -376,7 +376,7 @@ fn cloned_standby_leader_takes_lock_and_initializes_cluster() {
     assert!(!decision.state.server.bootstrapping);
 
     situation.state.server.critical = Critical::Done(false);
-    assert_eq!(situation.line(), "Failed to bootstrap cluster");
+    assert_eq!(situation.status_line(), "Failed to bootstrap cluster");
 }
 
 #[test]
@@ -436,5 +436,5 @@ fn primary_in_standby_cluster_is_demoted_unless_paused() {
     }
     let mut unknown = standby_leader();
     unknown.obs.server.monitor = Monitor::Failed;
-    assert_eq!(unknown.line(), LEADING);
+    assert_eq!(unknown.status_line(), LEADING);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::{Lsn, Role, ServerState, SystemId, Timeline};
 
-use super::{SYSTEM_ID, Situation, deeds, member, standby_answer};
+use super::{SYSTEM_ID, Situation, effects, member, standby_answer};
 use crate::decide::state::action::{Ask, AtExit, Command, DemoteKind, Task};
 use crate::decide::state::history_line::RESERVED;
 use crate::decide::state::memory::{Critical, RefusedRewind, RewindState};
@@ -58,7 +58,7 @@ fn rewound_node_that_fails_to_start_stays_down_while_paused() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery").paused();
     (situation.state.server.recovering, situation.state.repair.rewind) = (true, RewindState::Success);
     situation.state = situation.decide().state;
-    assert_eq!(situation.line(), "postgres is not running");
+    assert_eq!(situation.status_line(), "postgres is not running");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn empty_node_waits_one_ttl_for_members_after_store_wipe() {
 #[test]
 fn only_one_node_bootstraps() {
     let mut situation = brand_new();
-    situation.written = false;
+    situation.writes_succeed = false;
     let decision = situation.decide();
     assert_eq!(decision.message, "failed to acquire initialize lock");
     assert_eq!(decision.task, None);
@@ -85,12 +85,12 @@ fn only_one_node_bootstraps() {
 fn nodes_that_may_not_bootstrap_wait_for_leader() {
     let mut situation = brand_new();
     situation.view.initialize = Some(String::new());
-    assert_eq!(situation.line(), "waiting for leader to bootstrap");
+    assert_eq!(situation.status_line(), "waiting for leader to bootstrap");
     let mut situation = brand_new();
     situation.obs.may_bootstrap = false;
-    assert_eq!(situation.line(), "waiting for leader to bootstrap", "a node without a bootstrap section creates no cluster");
+    assert_eq!(situation.status_line(), "waiting for leader to bootstrap", "a node without a bootstrap section creates no cluster");
     let mut nofailover = brand_new().tagged("nofailover", true.into());
-    assert_eq!(nofailover.line(), "waiting for leader to bootstrap", "a nofailover node creates no cluster");
+    assert_eq!(nofailover.status_line(), "waiting for leader to bootstrap", "a nofailover node creates no cluster");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn new_node_prefers_member_tagged_clonefrom() {
             member.record.tags.0.insert("clonefrom".to_owned(), true.into());
         }
     }
-    assert_eq!(situation.line(), "trying to bootstrap from replica 'c'");
+    assert_eq!(situation.status_line(), "trying to bootstrap from replica 'c'");
 }
 
 /// Must hold: case 45
@@ -163,7 +163,7 @@ fn new_node_prefers_member_tagged_clonefrom() {
 fn leader_that_lost_its_data_releases_lock() {
     let decision = empty().led_by("a").decide();
     assert_eq!(decision.message, "released leader key voluntarily as data dir empty and currently leader");
-    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
+    assert!(effects(&decision).contains(&&Command::ReleaseLock(None)));
 
     let mut unreadable = empty().led_by("a");
     unreadable.obs.server.data_dir = DataDir::Inaccessible("input/output error".to_owned());
@@ -186,7 +186,7 @@ fn system_id_mismatch_shuts_down_agent_and_server() {
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
     assert_eq!(decision.message, "system ID mismatch, node a belongs to a different cluster: 7000000000000000001 != 7999999999999999999");
-    assert!(matches!(deeds(&decision).as_slice(), [Command::Exit(reason)] if reason.postgres == AtExit::IsShutDown));
+    assert!(matches!(effects(&decision).as_slice(), [Command::Exit(reason)] if reason.postgres == AtExit::IsShutDown));
 }
 
 /// Must hold: P11-2, case 48
@@ -196,7 +196,7 @@ fn running_standby_is_not_adopted_into_empty_store() {
     situation.view = dcs_core::model::ClusterView::default();
     situation.state.server.managed = false;
     let decision = situation.decide();
-    assert!(matches!(deeds(&decision).as_slice(), [.., Command::Exit(reason)] if reason.postgres == AtExit::GoesOn), "{decision:?}");
+    assert!(matches!(effects(&decision).as_slice(), [.., Command::Exit(reason)] if reason.postgres == AtExit::GoesOn), "{decision:?}");
 }
 
 /// `/sync` or `/status` shows that the standby belongs to the cluster.
@@ -210,8 +210,8 @@ fn known_standby_restores_deleted_initialize_key() {
         add(&mut situation.view, &situation.obs.me);
         situation.state.server.managed = false;
         let decision = situation.decide();
-        assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))), "{decision:?}");
-        assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Exit(_))), "{decision:?}");
+        assert!(effects(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))), "{decision:?}");
+        assert!(!effects(&decision).iter().any(|command| matches!(command, Command::Exit(_))), "{decision:?}");
     }
 }
 
@@ -223,7 +223,7 @@ fn running_primary_becomes_leader_in_empty_store() {
     situation.state.server.managed = false;
     let decision = situation.decide();
     assert_eq!(decision.message, "acquired session lock as a leader");
-    assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
+    assert!(effects(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
 }
 
 /// Must hold: P12-1, case 38
@@ -252,7 +252,7 @@ fn zero_start_timeout_fails_over_immediately_after_crash() {
     situation.cfg.primary_start_timeout = Duration::ZERO;
     let decision = situation.decide();
     assert_eq!(decision.message, "stopped PostgreSQL to fail over after a crash");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
 }
 
 /// Must hold: X11, case 41
@@ -279,7 +279,7 @@ fn backup_label_prevents_single_user_recovery() {
     situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false };
     for version in [150_000, 140_000] {
         situation.obs.server.major_version = Some(version);
-        assert_eq!(situation.line(), "starting as a secondary", "{version}");
+        assert_eq!(situation.status_line(), "starting as a secondary", "{version}");
     }
 }
 
@@ -296,7 +296,7 @@ fn leader_starts_read_only_after_single_user_recovery() {
 #[test]
 fn stopped_replica_is_started() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
-    assert_eq!(situation.line(), "starting as a secondary");
+    assert_eq!(situation.status_line(), "starting as a secondary");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))), "the divergence check precedes the start");
 }
 
@@ -304,7 +304,7 @@ fn stopped_replica_is_started() {
 fn rewound_node_starts_without_another_divergence_check() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     situation.state.repair.rewind = RewindState::Success;
-    assert_eq!(situation.line(), "starting as a secondary");
+    assert_eq!(situation.status_line(), "starting as a secondary");
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
 
@@ -365,19 +365,19 @@ fn interrupted_rewind_is_repeated_before_any_start() {
             (STAYS_OUT, &None, false),
             "{state}"
         );
-        assert_eq!(stopped().led_by("b").line(), "running pg_rewind from b", "{state}");
+        assert_eq!(stopped().led_by("b").status_line(), "running pg_rewind from b", "{state}");
         let mut rebuilt = stopped().led_by("b");
         rebuilt.obs.rewind_policy = RewindPolicy { can_rewind: false, rebuild_diverged: true };
-        assert_eq!(rebuilt.line(), "reinitializing due to diverged timelines", "{state}");
+        assert_eq!(rebuilt.status_line(), "reinitializing due to diverged timelines", "{state}");
         rebuilt.obs.rewind_policy.rebuild_diverged = false;
-        assert_eq!(rebuilt.line(), STAYS_OUT, "{state}");
+        assert_eq!(rebuilt.status_line(), STAYS_OUT, "{state}");
         let leads = stopped().led_by("a").decide();
-        assert!(leads.task.is_none() && deeds(&leads).contains(&&Command::ReleaseLock(None)), "{state}: {leads:?}");
+        assert!(leads.task.is_none() && effects(&leads).contains(&&Command::ReleaseLock(None)), "{state}: {leads:?}");
     }
     // A half-rewound server that an operator has started is not promoted.
     let mut running = half_rewound(Situation::replica());
     assert!(running.decide().task.is_none() && !running.asked.contains(&Ask::AcquireLock));
-    assert_eq!(half_rewound(Situation::replica()).led_by("b").line(), "running pg_rewind from b");
+    assert_eq!(half_rewound(Situation::replica()).led_by("b").status_line(), "running pg_rewind from b");
 }
 
 /// Must hold: P12-4, case 39
@@ -388,7 +388,7 @@ fn leader_that_fails_to_start_releases_lock() {
     let decision = situation.decide();
     assert_eq!(decision.message, "removed leader key after trying and failing to start postgres");
     let expected = [Command::SetRole(Role::Demoted), Command::Call(CallbackEvent::RoleChange), Command::ReleaseLock(None)];
-    assert!(expected.iter().all(|command| deeds(&decision).contains(&command)), "{:?}", decision.commands);
+    assert!(expected.iter().all(|command| effects(&decision).contains(&command)), "{:?}", decision.commands);
     assert!(decision.task.is_none(), "the next cycle retries the start");
 }
 
@@ -408,7 +408,7 @@ fn rewound_node_that_fails_to_start_is_compared_again() {
     situation.state.server.recovering = true;
     situation.state.repair.rewind = RewindState::Success;
     situation.state = situation.decide().state;
-    assert_eq!(situation.line(), "starting as a secondary");
+    assert_eq!(situation.status_line(), "starting as a secondary");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
 
@@ -421,9 +421,9 @@ fn failed_bootstrap_is_undone_and_agent_exits() {
     situation.view.initialize = Some(String::new());
     let decision = situation.decide();
     assert_eq!(decision.message, "Failed to bootstrap cluster");
-    assert!(deeds(&decision).contains(&&Command::CancelInitialize) && deeds(&decision).contains(&&Command::MoveDataDirectoryAside));
+    assert!(effects(&decision).contains(&&Command::CancelInitialize) && effects(&decision).contains(&&Command::MoveDataDirectoryAside));
     situation.view.initialize = Some("7000000000000000002".to_owned());
-    assert!(!deeds(&situation.decide()).contains(&&Command::CancelInitialize), "the system identifier of another node is not deleted");
+    assert!(!effects(&situation.decide()).contains(&&Command::CancelInitialize), "the system identifier of another node is not deleted");
 }
 
 /// The agent was killed during the bootstrap. The server lacks the users that replicas connect with, so it must not be adopted.
@@ -440,8 +440,9 @@ fn partly_bootstrapped_server_is_stopped_and_moved_aside() {
     };
     let undone = |situation: &mut Situation| {
         let decision = situation.decide();
-        let undone = [Command::StopImmediately, Command::MoveDataDirectoryAside].iter().all(|command| deeds(&decision).contains(&command));
-        (undone, deeds(&decision).contains(&&Command::CancelInitialize))
+        let undone =
+            [Command::StopImmediately, Command::MoveDataDirectoryAside].iter().all(|command| effects(&decision).contains(&command));
+        (undone, effects(&decision).contains(&&Command::CancelInitialize))
     };
     assert_eq!(undone(&mut unfinished(Some(""), Vec::new())), (true, true));
     // Another node may have started or finished a bootstrap since.
@@ -468,7 +469,7 @@ fn interrupted_bootstrap_is_started_again() {
     assert_eq!(decision.task, Some(Task::Bootstrap));
     assert!(!situation.asked.contains(&Ask::ClaimBootstrap), "the claim in /initialize already exists");
     situation.view.members[0].record.state = Some("initializing new cluster".to_owned());
-    assert_eq!(situation.line(), "waiting for leader to bootstrap", "the claim belongs to another node");
+    assert_eq!(situation.status_line(), "waiting for leader to bootstrap", "the claim belongs to another node");
 }
 
 #[test]
@@ -481,7 +482,7 @@ fn post_bootstrap_runs_before_cluster_is_initialized() {
     situation.state.server.critical = Critical::Done(true);
     let decision = situation.decide();
     assert_eq!(decision.message, "initialized a new cluster");
-    assert!(deeds(&decision).contains(&&Command::WriteConfig));
+    assert!(effects(&decision).contains(&&Command::WriteConfig));
     assert!(decision.state.lock.lease.is_some() && !decision.state.server.bootstrapping);
 }
 
@@ -501,8 +502,8 @@ fn bootstrap_is_abandoned_if_another_cluster_appears() {
         let decision = situation.decide();
         assert_eq!(decision.message, "Failed to bootstrap cluster");
         assert!(!situation.asked.contains(&Ask::TakeLock));
-        assert!(deeds(&decision).contains(&&Command::MoveDataDirectoryAside));
-        assert!(!deeds(&decision).contains(&&Command::CancelInitialize), "/initialize belongs to the other node");
+        assert!(effects(&decision).contains(&&Command::MoveDataDirectoryAside));
+        assert!(!effects(&decision).contains(&&Command::CancelInitialize), "/initialize belongs to the other node");
     }
 }
 
@@ -513,11 +514,11 @@ fn leader_exceeding_start_timeout_fails_over_if_possible() {
     situation.obs.server.state = ServerState::Starting;
     situation.obs.server.monitor = crate::types::observation::Monitor::NotAsked;
     situation.obs.server.since = situation.now;
-    assert_eq!(situation.line(), "PostgreSQL is still starting up, 300 seconds until timeout");
+    assert_eq!(situation.status_line(), "PostgreSQL is still starting up, 300 seconds until timeout");
     situation.now = situation.now + Duration::from_secs(300);
-    assert_eq!(situation.line(), "stopped PostgreSQL because of startup timeout");
+    assert_eq!(situation.status_line(), "stopped PostgreSQL because of startup timeout");
     situation.peers.clear();
-    assert_eq!(situation.line(), "primary start has timed out, but continuing to wait because failover is not possible");
+    assert_eq!(situation.status_line(), "primary start has timed out, but continuing to wait because failover is not possible");
 }
 
 /// A killed agent can leave `pg_rewind` running. A second one would corrupt the data.
@@ -528,7 +529,7 @@ fn agent_waits_for_process_using_data_directory() {
         situation.obs.server.postmaster = Postmaster::SingleUser { pid: 42 };
         let decision = situation.decide();
         assert_eq!(decision.message, "waiting for process 42, which works on the data directory");
-        assert!(deeds(&decision).is_empty() && decision.task.is_none(), "{decision:?}");
+        assert!(effects(&decision).is_empty() && decision.task.is_none(), "{decision:?}");
     }
 }
 
@@ -538,7 +539,7 @@ fn data_without_system_id_is_reported_and_left_unchanged() {
     situation.obs.server.system_id = None;
     let decision = situation.decide();
     assert_eq!(decision.message, "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize");
-    assert!(deeds(&decision).is_empty() && decision.task.is_none());
+    assert!(effects(&decision).is_empty() && decision.task.is_none());
 }
 
 #[test]
@@ -551,7 +552,7 @@ fn primary_without_system_id_stops_only_if_another_node_leads() {
     ] {
         situation.obs.server.system_id = None;
         let decision = situation.decide();
-        assert_eq!(deeds(&decision).contains(&&Command::StopImmediately), is_stopped, "{decision:?}");
+        assert_eq!(effects(&decision).contains(&&Command::StopImmediately), is_stopped, "{decision:?}");
     }
 }
 
@@ -576,9 +577,9 @@ fn leaderless_clone_method_runs_without_leader() {
     let mut situation = empty();
     situation.view.initialize = Some("7000000000000000001".to_owned());
     situation.obs.has_leaderless_method = true;
-    assert_eq!(situation.line(), "trying to bootstrap (without leader)");
+    assert_eq!(situation.status_line(), "trying to bootstrap (without leader)");
     situation.view.initialize = Some(String::new());
-    assert_eq!(situation.line(), "waiting for leader to bootstrap", "the method is not used while another node bootstraps");
+    assert_eq!(situation.status_line(), "waiting for leader to bootstrap", "the method is not used while another node bootstraps");
 }
 
 #[test]
@@ -586,7 +587,7 @@ fn bootstrap_waits_for_end_of_recovery() {
     let mut situation = Situation::replica();
     situation.state.server.bootstrapping = true;
     situation.state.server.critical = Critical::Pending;
-    assert_eq!(situation.line(), "waiting for end of recovery after bootstrap");
+    assert_eq!(situation.status_line(), "waiting for end of recovery after bootstrap");
 }
 
 #[test]
@@ -607,7 +608,7 @@ fn lock_loss_during_startup_stops_server() {
     situation.renewal = Ok(dcs_core::Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "stopped PostgreSQL while starting up because leader key was lost");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
 }
 
 /// Must hold: P6-4
@@ -615,7 +616,7 @@ fn lock_loss_during_startup_stops_server() {
 fn starting_standby_follows_leader_as_usual() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.state = ServerState::Starting;
-    assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
+    assert_eq!(situation.status_line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
 /// Must hold: SAF12

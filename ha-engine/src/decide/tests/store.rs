@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::{History, Role, Timeline};
 use serde_json::json;
 
-use super::{Situation, deeds};
+use super::{Situation, effects};
 use crate::decide::state::action::{Ask, Command, DemoteKind};
 use crate::types::observation::TaskKind;
 
@@ -19,7 +19,7 @@ fn without_store(mut situation: Situation) -> Situation {
 fn store_outage_demotes_primary_before_lock_expires() {
     let decision = without_store(Situation::primary()).decide();
     assert_eq!(decision.message, "demoted self because DCS is not accessible and I was a leader");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
     assert!(!decision.commands.contains(&Command::TouchMember), "the member key cannot be written anyway");
 }
 
@@ -27,13 +27,13 @@ fn store_outage_demotes_primary_before_lock_expires() {
 fn standby_keeps_running_during_store_outage() {
     let decision = without_store(Situation::replica()).decide();
     assert_eq!(decision.message, "DCS is not accessible");
-    assert!(deeds(&decision).is_empty());
+    assert!(effects(&decision).is_empty());
 }
 
 #[test]
 fn store_outage_leaves_paused_or_stopped_primary_unchanged() {
-    assert!(deeds(&without_store(Situation::primary().paused()).decide()).is_empty());
-    assert!(deeds(&without_store(Situation::stopped(Role::Primary)).decide()).is_empty());
+    assert!(effects(&without_store(Situation::primary().paused()).decide()).is_empty());
+    assert!(effects(&without_store(Situation::stopped(Role::Primary)).decide()).is_empty());
 }
 
 /// Must hold: X10
@@ -41,23 +41,23 @@ fn store_outage_leaves_paused_or_stopped_primary_unchanged() {
 fn store_outage_stops_promotion_in_progress() {
     let mut situation = without_store(Situation::replica());
     situation.obs.server.role = Role::Promoted;
-    assert!(deeds(&situation.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert!(effects(&situation.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: X9, case 104
 #[test]
 fn store_outage_cancels_running_task_unless_it_is_demotion() {
     let decision = without_store(Situation::primary().busy(TaskKind::Restart)).decide();
-    assert_eq!(deeds(&decision), [&Command::CancelTask, &Command::Demote(DemoteKind::Offline)]);
+    assert_eq!(effects(&decision), [&Command::CancelTask, &Command::Demote(DemoteKind::Offline)]);
     let decision = without_store(Situation::primary().busy(TaskKind::Demote)).decide();
-    assert!(deeds(&decision).is_empty(), "the running demotion already stops the server");
+    assert!(effects(&decision).is_empty(), "the running demotion already stops the server");
 }
 
 #[test]
 fn bootstrap_continues_during_store_outage() {
     let mut situation = without_store(Situation::primary());
     situation.state.server.bootstrapping = true;
-    assert!(deeds(&situation.decide()).is_empty(), "there is no lock yet that could be lost");
+    assert!(effects(&situation.decide()).is_empty(), "there is no lock yet that could be lost");
 }
 
 /// Deletes `/initialize` from the view and decides. Returns whether the agent exits, writes `/initialize`, and requests the lock.

@@ -2,7 +2,7 @@
 
 use dcs_core::model::{Role, Timeline};
 
-use super::{Situation, deeds, says, standby_answer};
+use super::{Situation, effects, has_log_line, standby_answer};
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::memory::Critical;
 use crate::types::observation::{DataDir, Monitor, PrimaryMonitor, TaskKind, WatchdogObservation};
@@ -13,14 +13,14 @@ const DISARMED: WatchdogObservation = WatchdogObservation { wanted: true, runnin
 const UNUSABLE: WatchdogObservation = WatchdogObservation { wanted: true, running: false, usable: false };
 
 impl Situation {
-    fn with_watchdog(mut self, watchdog: WatchdogObservation) -> Self {
+    fn with_watchdog_state(mut self, watchdog: WatchdogObservation) -> Self {
         self.obs.watchdog = watchdog;
         self
     }
 
     fn with_broken_watchdog(mut self) -> Self {
         self.watchdog_works = false;
-        self.with_watchdog(DISARMED)
+        self.with_watchdog_state(DISARMED)
     }
 }
 
@@ -29,7 +29,7 @@ fn primary_steps_down_if_required_watchdog_cannot_be_armed() {
     let mut situation = Situation::primary().led_by("a").with_broken_watchdog();
     let decision = situation.decide();
     assert_eq!(decision.message, "Demoting self because watchdog could not be activated");
-    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
+    assert!(effects(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
 }
 
 /// Must hold: P20-5, case 34
@@ -40,7 +40,7 @@ fn winner_releases_lock_if_required_watchdog_cannot_be_armed() {
         situation.peers.extend([("b".to_owned(), standby_answer(900)), ("c".to_owned(), standby_answer(900))]);
         let decision = situation.decide();
         assert_eq!(decision.message, "Not promoting self because watchdog could not be activated");
-        assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)), "{:?}", decision.commands);
+        assert!(effects(&decision).contains(&&Command::ReleaseLock(None)), "{:?}", decision.commands);
         assert_eq!((decision.task, decision.state.lock.lease), (None, None));
     }
 }
@@ -49,19 +49,19 @@ fn winner_releases_lock_if_required_watchdog_cannot_be_armed() {
 /// Must hold: P20-6, SAF20
 #[test]
 fn watchdog_is_armed_before_promotion_and_on_unarmed_leader() {
-    let mut promoting = Situation::replica().led_by("a").with_watchdog(DISARMED);
+    let mut promoting = Situation::replica().led_by("a").with_watchdog_state(DISARMED);
     assert!(matches!(promoting.decide().task, Some(Task::Promote { .. })));
     assert!(promoting.asked.contains(&Ask::ActivateWatchdog));
 
-    let mut leading = Situation::primary().led_by("a").with_watchdog(DISARMED);
+    let mut leading = Situation::primary().led_by("a").with_watchdog_state(DISARMED);
     leading.decide();
     assert!(leading.asked.contains(&Ask::ActivateWatchdog));
 
     for mut situation in [
-        Situation::primary().led_by("a").with_watchdog(ARMED),
+        Situation::primary().led_by("a").with_watchdog_state(ARMED),
         Situation::primary().led_by("a"),
-        Situation::primary().led_by("a").paused().with_watchdog(DISARMED),
-        Situation::replica().led_by("b").with_watchdog(DISARMED),
+        Situation::primary().led_by("a").paused().with_watchdog_state(DISARMED),
+        Situation::replica().led_by("b").with_watchdog_state(DISARMED),
     ] {
         situation.decide();
         assert!(!situation.asked.contains(&Ask::ActivateWatchdog), "{:?}", situation.obs.watchdog);
@@ -71,13 +71,13 @@ fn watchdog_is_armed_before_promotion_and_on_unarmed_leader() {
 /// Must hold: P20-5, case 33
 #[test]
 fn node_with_unusable_required_watchdog_does_not_take_lock() {
-    let mut situation = Situation::replica().with_watchdog(UNUSABLE);
+    let mut situation = Situation::replica().with_watchdog_state(UNUSABLE);
     let decision = situation.decide();
-    assert!(says(&decision, Severity::Warning, "Watchdog device is not usable"));
+    assert!(has_log_line(&decision, Severity::Warning, "Watchdog device is not usable"));
     assert!(!situation.asked.contains(&Ask::AcquireLock));
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_))));
     // The others do not defer to such a candidate, so it must not take the lock either.
-    let mut named = Situation::replica().with_watchdog(UNUSABLE).requested(None, Some("a"));
+    let mut named = Situation::replica().with_watchdog_state(UNUSABLE).requested(None, Some("a"));
     named.decide();
     assert!(!named.asked.contains(&Ask::AcquireLock));
 }
@@ -88,13 +88,13 @@ fn bootstrap_is_cancelled_if_required_watchdog_cannot_be_armed() {
     situation.state.server.bootstrapping = true;
     situation.state.server.critical = Critical::Done(true);
     let decision = situation.decide();
-    assert!(says(&decision, Severity::Error, "Cancelling bootstrap because watchdog activation failed"));
+    assert!(has_log_line(&decision, Severity::Error, "Cancelling bootstrap because watchdog activation failed"));
     assert!(!situation.asked.contains(&Ask::TakeLock));
     assert!(decision.commands.iter().any(|command| matches!(command, Command::Exit(_))));
 }
 
 fn disarms(situation: Situation) -> bool {
-    situation.with_watchdog(ARMED).decide().commands.contains(&Command::DisableWatchdog)
+    situation.with_watchdog_state(ARMED).decide().commands.contains(&Command::DisableWatchdog)
 }
 
 /// Must hold: P20-3
@@ -121,7 +121,7 @@ fn watchdog_is_disarmed_when_server_is_not_running_as_primary() {
 
 #[test]
 fn store_outage_disarms_watchdog_unless_promotion_continues() {
-    let elected = || Situation::replica().led_by("a").with_watchdog(ARMED);
+    let elected = || Situation::replica().led_by("a").with_watchdog_state(ARMED);
     let promoting = |pre_promote_pending| elected().busy(TaskKind::Promote { pre_promote_pending });
     let mut failsafe = promoting(true);
     failsafe.cfg.failsafe_mode = true;
@@ -129,7 +129,7 @@ fn store_outage_disarms_watchdog_unless_promotion_continues() {
         ("idle", elected(), [false, true]),
         ("in pre_promote", promoting(true), [true, true]),
         ("past pre_promote", promoting(false), [false, false]),
-        ("no device", promoting(true).with_watchdog(DISARMED), [false, false]),
+        ("no device", promoting(true).with_watchdog_state(DISARMED), [false, false]),
         ("failsafe mode", failsafe, [false, false]),
     ] {
         situation.store_lost = true;

@@ -55,13 +55,13 @@ impl EngineHandle {
         let deadline = Deadline::after(self.snapshot().settings.global.retry_timeout);
         self.load_view(deadline).await?;
         // Read the token before checking the lock: a concurrent load can replace it with a successor's token.
-        let token = self.work.see(self.dcs.announcement()).saturating_add(1);
+        let token = self.work.record_token(self.dcs.announcement()).saturating_add(1);
         if self.load_view(deadline).await?.leader_name() != Some(&self.me) {
             return Ok(None);
         }
         let announcement = Announcement::new(token, self.me.clone(), "");
         Ok(self.dcs.announce(&announcement, deadline).await?.then(|| {
-            self.work.see(Some(announcement));
+            self.work.record_token(Some(announcement));
             token
         }))
     }

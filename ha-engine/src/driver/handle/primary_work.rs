@@ -38,7 +38,7 @@ impl PrimaryWork {
     }
 
     /// Records the token of `announcement`, and returns the highest token seen so far.
-    pub(crate) fn see(&self, announcement: Option<Announcement>) -> u64 {
+    pub(crate) fn record_token(&self, announcement: Option<Announcement>) -> u64 {
         let token = announcement.map_or(0, |announcement| announcement.token);
         self.highest.fetch_max(token, Ordering::Relaxed).max(token)
     }

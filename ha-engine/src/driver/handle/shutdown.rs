@@ -6,7 +6,7 @@ use std::time::Duration;
 use dcs_core::model::{Role, ServerState};
 
 use super::EngineHandle;
-use crate::decide::operator::catch_up::Demands;
+use crate::decide::operator::catch_up::CatchUpPolicy;
 use crate::decide::sync::handoff;
 use crate::driver::step_down::{Consumers, Destination, Preparer, Status};
 use crate::routers::Drained;
@@ -57,13 +57,13 @@ impl EngineHandle {
             destination: Destination::Successors(others.map(|member| member.name.clone()).collect()),
             view: Some(Arc::clone(&view)),
         };
-        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: true, may_refuse: false }, CHECKPOINT_STALL_TIMEOUT);
+        let mut preparer = Preparer::new(consumers, CatchUpPolicy { awaits_archiver: true, may_refuse: false }, CHECKPOINT_STALL_TIMEOUT);
         let mut status = Status::new(self.preparation.clone());
         match self.postgres.local().role {
             // With `may_refuse: false`, the preparation cannot fail.
             Role::Primary | Role::StandbyLeader => drop(preparer.run(&mut status).await),
             // This standby stays in the synchronous set, so commits wait until it is back.
-            Role::Replica if handoff::has_duty(&view, &self.me) && handoff::stays_listed(global, &view, &self.me) => {
+            Role::Replica if handoff::is_synchronous_standby(&view, &self.me) && handoff::stays_listed(global, &view, &self.me) => {
                 preparer.flush(&mut status).await;
             }
             _ => {}

@@ -8,9 +8,9 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use dcs_core::model::ServerState;
 
-use super::{TaskResult, Tools};
+use super::{TaskContext, TaskResult};
 use crate::decide::divergence::discard::{Discard, removal_setting};
-use crate::decide::plan_nobody;
+use crate::decide::plan_without_upstream;
 use crate::decide::sync::handoff::Data;
 use crate::types::observation::{DataDir, Upstream};
 use crate::types::server::RewindOutcome;
@@ -18,7 +18,7 @@ use crate::types::server::RewindOutcome;
 /// Timeout for inspecting the data directory.
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Tools {
+impl TaskContext {
     /// Stops the server and compares its history with the leader's again. On `Err`, the task must end with the contained result.
     pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repair: Discard) -> Result<(), TaskResult> {
         let not_yet = |reason: String| {
@@ -44,16 +44,16 @@ impl Tools {
         tracing::warn!("keeping the data: a second comparison with {}, with the server stopped, does not allow discarding it", leader.name);
         // The control file can lag behind the WAL. The server replays its own WAL before the next comparison.
         if !self.cancel.is_cancelled() && !may_be_stopped_on_purpose {
-            self.postgres.follow(&plan_nobody(), false, None, &self.cancel).await;
+            self.postgres.follow(&plan_without_upstream(), false, None, &self.cancel).await;
         }
         Err(TaskResult::Unconfirmed)
     }
 
     /// Leaves the synchronous set. Returns `Err`, which ends the task, if this node may hold the only copy of some commits.
-    pub(super) async fn confirm_dispensable(&self) -> Result<(), TaskResult> {
-        self.leave_sync_duty(Data::Discarded).await;
+    pub(super) async fn confirm_data_is_redundant(&self) -> Result<(), TaskResult> {
+        self.leave_sync_set(Data::Discarded).await;
         // A leader that does not release this standby may be down. Then only this node can take over without data loss.
-        if self.may_be_needed().await {
+        if self.may_hold_only_copy().await {
             let reason = "not reinitializing: by the /sync key, only this node and the leader may have some commits";
             tracing::error!("{reason}");
             return Err(TaskResult::Rewind(RewindOutcome::NotYet(reason.to_owned())));
@@ -65,7 +65,7 @@ impl Tools {
     /// setting requests that and the checks for a reinitialization pass. The rewind may have failed only because the leader failed.
     pub(super) async fn after_refused_rewind(&self, source: &Upstream) -> TaskResult {
         let retry = TaskResult::Rewind(RewindOutcome::Refused(source.name.clone()));
-        if removal_setting(&self.settings.postgresql).is_none() || self.confirm_dispensable().await.is_err() {
+        if removal_setting(&self.settings.postgresql).is_none() || self.confirm_data_is_redundant().await.is_err() {
             return retry;
         }
         let leader = if source.remote { Some(source.clone()) } else { self.leader().await };

@@ -5,10 +5,10 @@ use std::time::Duration;
 use dcs_core::model::Role;
 use dcs_core::{Deadline, Interest, MemberInterest};
 
-use super::{TaskEvent, Tools};
+use super::{TaskContext, TaskEvent};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::sync::may_be_needed_for_commits;
-use crate::decide::{Follower, Verdict, plan_nobody, verdict};
+use crate::decide::{Follower, Verdict, plan_without_upstream, verdict};
 use crate::driver::step_down::{Cause, Order, Outcome, Progress, StepDown};
 use crate::routers::Drained;
 use crate::types::server::FollowPlan;
@@ -18,13 +18,13 @@ const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the old primary may delay its start so that it does not slow down the successor's promotion.
 const PROMOTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Tools {
+impl TaskContext {
     /// Runs a step-down in this task. The loop continues to renew the lock meanwhile.
     pub(super) async fn step_down(&self, order: Order) -> Outcome {
         let mut running = self.executor.begin(order);
         loop {
             match running.next().await {
-                Progress::Request(request) => self.tell(TaskEvent::StepDown(request)).await,
+                Progress::Request(request) => self.send_event(TaskEvent::StepDown(request)).await,
                 Progress::Ended(outcome) => return outcome,
             };
         }
@@ -33,7 +33,7 @@ impl Tools {
     /// Drains the routers before a planned stop. They hold their clients until the result is dropped and a primary accepts writes.
     pub(super) async fn drain_routers(&self) -> Option<Drained> {
         let drained = self.executor.drain(&self.cancel).await?;
-        self.tell(TaskEvent::Note(Record::new(Rule::Effect, drained.to_string()))).await;
+        self.send_event(TaskEvent::Note(Record::new(Rule::Effect, drained.to_string()))).await;
         Some(drained)
     }
 
@@ -75,12 +75,13 @@ impl Tools {
     /// Whether the local data is known to have diverged from the remote member, and can be rewound.
     async fn needs_rewind(&self, remote: &FollowPlan) -> bool {
         let Some(upstream) = remote.upstream.as_ref().filter(|_| self.settings.postgresql.use_pg_rewind) else { return false };
-        let compared =
-            async { self.postgres.observe_divergence(upstream, self.budget()).await.inspect_err(|reason| tracing::info!("{reason}")) };
+        let compared = async {
+            self.postgres.observe_divergence(upstream, self.retry_deadline()).await.inspect_err(|reason| tracing::info!("{reason}"))
+        };
         self.postgres.can_rewind().await && compared.await.is_ok_and(|facts| verdict(&facts) == Verdict::Need)
     }
 
-    pub(super) fn budget(&self) -> Deadline {
+    pub(super) fn retry_deadline(&self) -> Deadline {
         Deadline::after(self.settings.global.retry_timeout)
     }
 
@@ -89,7 +90,7 @@ impl Tools {
     pub(super) async fn yield_to_promotion(&self) {
         let (global, deadline) = (&self.settings.global, Deadline::after(PROMOTION_TIMEOUT));
         while !deadline.has_passed() && !self.cancel.is_cancelled() {
-            let Ok(view) = self.dcs.load(self.budget()).await else { return };
+            let Ok(view) = self.dcs.load(self.retry_deadline()).await else { return };
             let leader = view.leader_member().filter(|leader| leader.name != self.me).map(|leader| &leader.record);
             let is_promoted =
                 leader.is_some_and(|record| record.role() == Some(Role::Primary) && record.checkpoint_after_promote != Some(false));
@@ -103,9 +104,9 @@ impl Tools {
     /// Starts as a standby of the new leader, or without an upstream if no leader appears in time.
     pub(super) async fn follow_next_leader(&self) {
         let deadline = Deadline::after(NEW_LEADER_TIMEOUT);
-        let mut plan = plan_nobody();
+        let mut plan = plan_without_upstream();
         while !self.cancel.is_cancelled() {
-            if let Ok(view) = self.dcs.load(self.budget()).await {
+            if let Ok(view) = self.dcs.load(self.retry_deadline()).await {
                 plan = Follower::of(&self.settings).plan(&view);
                 // The successor has cleared the request and lost the lock again. This node must take part in the next election.
                 let has_request = view.failover.as_ref().is_some_and(|key| !key.request.is_empty());

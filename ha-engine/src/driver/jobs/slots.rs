@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
-use super::Tools;
+use super::TaskContext;
 use crate::decide::sync::handoff::Data;
 use crate::types::observation::Upstream;
 use crate::types::server::{StopOutcome, StopRequest};
@@ -13,7 +13,7 @@ use crate::types::slots::LogicalSlot;
 /// Timeout for reading the leader's slots.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Tools {
+impl TaskContext {
     /// Copies `slots` and returns the names of those for which the server was restarted. The server is stopped only after the leader's
     /// slots have been read.
     pub(super) async fn copy_logical_slots(&self, leader: &Upstream, slots: &[LogicalSlot]) -> Vec<String> {
@@ -29,7 +29,7 @@ impl Tools {
         }
         let _held = self.drain_standby().await;
         // Commits must not wait for a standby that restarts.
-        self.leave_sync_duty(Data::Kept).await;
+        self.leave_sync_set(Data::Kept).await;
         if self.cancel.is_cancelled() {
             return Vec::new();
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dcs_core::model::{FailoverRequest, Role};
 use dcs_core::{Deadline, Renewal};
 
-use super::{TaskEvent, TaskResult, Tools};
+use super::{TaskContext, TaskEvent, TaskResult};
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
 use crate::driver::step_down::{Cause, Order, StepDown};
@@ -14,7 +14,7 @@ use crate::driver::step_down::{Cause, Order, StepDown};
 /// The interval between attempts to reach the store.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Tools {
+impl TaskContext {
     pub(super) async fn hand_over(&self, request: &FailoverRequest) -> TaskResult {
         let is_primary = self.settings.global.standby_cluster.is_none();
         let cause = if is_primary && request.leader.is_some() { Cause::Switchover } else { Cause::Failover };
@@ -91,7 +91,8 @@ impl Engine {
         }
         let dcs = Arc::clone(&self.dcs);
         if let Some(key) = view.failover.as_ref().filter(|key| key.request == *request)
-            && let Err(error) = self.writing(dcs.set_failover(&FailoverRequest::default(), Some(&key.revision), self.short_write())).await
+            && let Err(error) =
+                self.write_while_renewing(dcs.set_failover(&FailoverRequest::default(), Some(&key.revision), self.short_write())).await
         {
             tracing::error!("could not clear the failover key: {}", error.chain());
         }

@@ -8,7 +8,7 @@ use dcs_core::model::{Role, ServerState, Timeline};
 use futures::FutureExt as _;
 use tokio::sync::oneshot;
 
-use super::{TaskEvent, TaskResult, Tools};
+use super::{TaskContext, TaskEvent, TaskResult};
 use crate::cancel::Cancel;
 use crate::decide::divergence::discard::Discard;
 use crate::decide::operator::restart::unfinished_promotion;
@@ -41,7 +41,7 @@ const SLOW_PRE_PROMOTE: Duration = Duration::from_secs(1);
 /// a peer poll that times out.
 const SLOW_ELECTION: Duration = Duration::from_secs(4);
 
-impl Tools {
+impl TaskContext {
     /// Runs `task`, and treats a panic as an ordinary failure. In a host that unwinds, the engine would otherwise wait for it forever.
     pub(super) async fn run_to_end(&self, task: Task) -> TaskResult {
         let failure = failure_result(&task);
@@ -84,7 +84,7 @@ impl Tools {
                     return result;
                 }
                 let held = self.drain_standby().await;
-                if let Err(result) = self.confirm_dispensable().await {
+                if let Err(result) = self.confirm_data_is_redundant().await {
                     return result;
                 }
                 let request = StopRequest::immediate(self.settings.global.retry_timeout);
@@ -121,7 +121,7 @@ impl Tools {
                     if !self.account_for_wal(&format!("rewinding to {}", source.name), Some(&source)).await {
                         return TaskResult::Rewind(RewindOutcome::NotYet("the divergent WAL could not be saved".to_owned()));
                     }
-                    self.tell(TaskEvent::WalAccountedFor(source.name.clone())).await;
+                    self.send_event(TaskEvent::WalAccountedFor(source.name.clone())).await;
                 }
                 let outcome = self.postgres.rewind(&source, checkpointed, &self.cancel).await;
                 match &outcome {
@@ -146,14 +146,14 @@ impl Tools {
     }
 
     /// Sends an event to the loop. Returns `false` if the loop has exited.
-    pub(in crate::driver) async fn tell(&self, event: TaskEvent) -> bool {
+    pub(in crate::driver) async fn send_event(&self, event: TaskEvent) -> bool {
         self.events.send((self.number, event)).await.is_ok()
     }
 
     /// Sends an event to the loop and waits for its reply.
     pub(in crate::driver) async fn request<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> TaskEvent) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.tell(event(reply)).await;
+        self.send_event(event(reply)).await;
         response.await.ok()
     }
 
@@ -204,7 +204,7 @@ impl Tools {
             tracing::warn!("not restarting: {reason}");
             return StartOutcome::Failed;
         }
-        self.leave_sync_duty(Data::Kept).await;
+        self.leave_sync_set(Data::Kept).await;
         if self.postgres.local().role == Role::Demoted {
             self.preset_names_of_former_primary().await;
         }
@@ -262,7 +262,7 @@ impl Tools {
     async fn report_outcome(&self, outcome: Result<(), OperationFailed>) -> bool {
         let Err(error) = outcome else { return true };
         tracing::error!("{error}");
-        self.tell(TaskEvent::Failing(error.to_string())).await;
+        self.send_event(TaskEvent::Failing(error.to_string())).await;
         false
     }
 
@@ -273,11 +273,11 @@ impl Tools {
         let from = name.strip_prefix("bootstrap ").unwrap_or(name);
         if let Err(error) = self.postgres.as_ref().clone_from(&source, &self.cancel).await {
             tracing::error!("failed to bootstrap {from}: {error}");
-            self.tell(TaskEvent::Failing(error.to_string())).await;
+            self.send_event(TaskEvent::Failing(error.to_string())).await;
             return false;
         }
         tracing::info!("bootstrapped {from}");
-        self.tell(TaskEvent::Cloned).await;
+        self.send_event(TaskEvent::Cloned).await;
         self.wait_for_slot(follow).await;
         self.postgres.follow(follow, false, None, &self.cancel).await != StartOutcome::Failed
     }
@@ -304,7 +304,7 @@ impl Tools {
     /// Starts or restarts the server as a standby. Fails if it was promoted since the decision, because its timeline was never compared.
     async fn follow(&self, plan: &FollowPlan) -> StartOutcome {
         let monitor = async || match self.postgres.local().state {
-            ServerState::Running => self.postgres.observe(false, self.budget()).await.monitor,
+            ServerState::Running => self.postgres.observe(false, self.retry_deadline()).await.monitor,
             _ => Monitor::NotAsked,
         };
         // A standby that has lost its upstream does not wait for its readers: commits may be waiting for it.
@@ -335,7 +335,7 @@ impl Tools {
             ready = self.is_election_confirmed().await;
         }
         let ready = ready && !self.cancel.is_cancelled();
-        if !self.tell(TaskEvent::PrePromote(ready)).await || !ready {
+        if !self.send_event(TaskEvent::PrePromote(ready)).await || !ready {
             return PromoteOutcome::Cancelled;
         }
         if let Some(taken) = taken {

@@ -9,7 +9,7 @@ use dcs_core::model::{ClusterView, Member, MemberName};
 use crate::decide::operator::catch_up::Exposure;
 use crate::decide::slots::continuity;
 use crate::decide::upstream;
-use crate::driver::polling::PEER;
+use crate::driver::polling::PEER_TIMEOUT;
 use crate::ports::Postgres;
 use crate::settings::EffectiveSettings;
 use crate::types::server::WalSender;
@@ -65,7 +65,7 @@ impl Consumers {
         }
         for successor in successors {
             let Some(standby) = upstream::of_member(successor) else { return false };
-            if !self.postgres.has_synchronized_slot(&standby, slot, Deadline::after(PEER)).await {
+            if !self.postgres.has_synchronized_slot(&standby, slot, Deadline::after(PEER_TIMEOUT)).await {
                 return false;
             }
         }

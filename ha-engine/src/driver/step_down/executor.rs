@@ -13,13 +13,13 @@ use tokio::task::JoinSet;
 
 use super::consumers::{Consumers, Destination};
 use super::machine::{self, Command, Event, StepDown};
-use super::policy::{Abort, Cause, Lock, Mode, Policy, Preparation, Senders, Then};
+use super::policy::{Abort, Cause, Lock, Mode, Policy, Preparation, RoleAfterStop, Senders};
 use super::prepare::{Preparer, Status};
 use super::stalls::{self, Findings};
 use super::successor::Search;
 use super::{Executor, Order, Outcome, Request};
 use crate::cancel::Cancel;
-use crate::decide::operator::catch_up::Demands;
+use crate::decide::operator::catch_up::CatchUpPolicy;
 use crate::driver::fenced::Fenced;
 use crate::routers::Drained;
 use crate::types::server::{StopEvent, StopOutcome, StopRequest};
@@ -113,7 +113,7 @@ impl Executor {
             view: None,
             destination: Destination::Here,
         };
-        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: false, may_refuse: false }, CHECKPOINT_STALL_TIMEOUT);
+        let mut preparer = Preparer::new(consumers, CatchUpPolicy { awaits_archiver: false, may_refuse: false }, CHECKPOINT_STALL_TIMEOUT);
         let mut status = Status::new(self.preparation.clone());
         tokio::select! {
             biased;
@@ -181,7 +181,7 @@ impl Run {
                 if let (StepDown::Released, Some(checkpoint)) = (state, checkpoint) {
                     self.report_archive(checkpoint).await;
                 }
-                if matches!(state, StepDown::HoldingLock { .. } | StepDown::Restarted(_)) && self.policy.then != Then::Standby {
+                if matches!(state, StepDown::HoldingLock { .. } | StepDown::Restarted(_)) && self.policy.then != RoleAfterStop::Standby {
                     self.keep_slots().await;
                 }
                 return self.outcome;
@@ -242,8 +242,8 @@ impl Run {
                 }
                 self.searches.push(self.search.clone().after_stop(end, self.policy.lock, self.published.subscribe()).boxed());
             }
-            Command::Certify(Some(end)) => self.search.clone().list_before_release(end.checkpoint_end).await,
-            Command::Certify(None) => self.executor.clone().list_after_earlier_stop().await,
+            Command::ListStandbys(Some(end)) => self.search.clone().list_before_release(end.checkpoint_end).await,
+            Command::ListStandbys(None) => self.executor.clone().list_after_earlier_stop().await,
             Command::Demote => self.executor.postgres.set_role(Role::Demoted),
             Command::DisarmWatchdog(proof) => self.executor.watchdog.disable(proof).await,
             Command::Lease(command) => {
@@ -300,7 +300,7 @@ impl Run {
         if self.executor.postgres.local().state == ServerState::Running {
             self.reduce_backlog(&mut status).await?;
         }
-        if is_handover && began.elapsed() >= super::prepare::QUICK {
+        if is_handover && began.elapsed() >= super::prepare::SLOW_THRESHOLD {
             self.search.confirm(&mut status).await?;
         }
         Ok(())
@@ -311,7 +311,7 @@ impl Run {
         // A manual failover does not wait for the archiver, so that an operator can use it when a switchover is blocked.
         let awaits_archiver = is_switchover || self.order.cause != Cause::Failover;
         let mut preparer =
-            Preparer::new(self.consumers(), Demands { awaits_archiver, may_refuse: is_switchover }, CHECKPOINT_STALL_TIMEOUT);
+            Preparer::new(self.consumers(), CatchUpPolicy { awaits_archiver, may_refuse: is_switchover }, CHECKPOINT_STALL_TIMEOUT);
         let prepared = tokio::time::timeout(self.policy.timeout.unwrap_or(Duration::MAX), preparer.run(status)).await;
         self.has_flushed = preparer.has_flushed;
         self.findings.send_modify(|findings| findings.slots_in_use = preparer.slots_in_use);

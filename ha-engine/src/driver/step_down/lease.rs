@@ -145,7 +145,7 @@ impl Engine {
     // ---- without a stop ----------------------------------------------------------------------------------------------
 
     /// Kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit. Runs before a decision takes effect.
-    pub(in crate::driver) async fn settle_fence(&self, server: &ServerObservation) {
+    pub(in crate::driver) async fn clean_up_fence(&self, server: &ServerObservation) {
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         let disarm = self.guards.fence.may_be_armed() && self.state.lease().is_none() && !primary;
         let crashed = server.postmaster == Postmaster::None && self.tasks.job.is_none();

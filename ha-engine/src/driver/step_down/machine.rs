@@ -9,7 +9,7 @@
 
 use dcs_core::model::Lsn;
 
-use super::policy::{Lock, Policy, Preparation, Then};
+use super::policy::{Lock, Policy, Preparation, RoleAfterStop};
 use crate::driver::fenced::Fenced;
 use crate::types::server::{ShutdownPosition, StartOutcome};
 
@@ -28,7 +28,7 @@ pub(crate) enum StepDown {
         has_exited: bool,
     },
     /// It is decided whether the lock is kept, released or lost, and the postmaster has not exited yet.
-    Exiting(Fate),
+    Exiting(LockOutcome),
     /// The server has stopped, and the node still has its lease, if it had one.
     HoldingLock {
         proof: Fenced,
@@ -43,7 +43,7 @@ pub(crate) enum StepDown {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum LockOutcome {
     Kept,
     Released,
     Lost,
@@ -75,7 +75,7 @@ pub(crate) enum Event {
     StopFailed,
     Restarted(StartOutcome),
     /// The rest of the shutdown is not worth waiting for.
-    Dispensable,
+    AbortShutdown,
     /// Another member may lead now.
     LockLost,
     /// A renewal has failed, and the lease is still valid.
@@ -96,7 +96,7 @@ pub(super) enum Command {
     FindSuccessor(Option<ShutdownPosition>),
     /// Lists the standbys that have the WAL up to this end in `/sync`, so that they can win the election. With `None`, the end is taken
     /// from the control file if that shows an earlier clean shutdown.
-    Certify(Option<ShutdownPosition>),
+    ListStandbys(Option<ShutdownPosition>),
     Demote,
     DisarmWatchdog(Fenced),
     Lease(LeaseCommand),
@@ -119,11 +119,11 @@ pub(super) fn next(state: StepDown, policy: &Policy, event: Event) -> Transition
         (StepDown::Released | StepDown::Refused | StepDown::Failed | StepDown::Restarted(_), _) => (state, Vec::new()),
         (_, Event::StopFailed) => (StepDown::Failed, Vec::new()),
         (_, Event::Restarted(outcome)) => (StepDown::Restarted(outcome), Vec::new()),
-        (_, Event::Dispensable) => (state, vec![Command::Abort]),
+        (_, Event::AbortShutdown) => (state, vec![Command::Abort]),
         (StepDown::Stopping { proof, end }, _) => stopping(proof, end, policy, event),
         (StepDown::AwaitingSuccessor { proof, end, has_exited }, _) => awaiting_successor(proof, end, has_exited, policy, event),
         (StepDown::Exiting(fate), Event::Exited(proof, _)) => exited(fate, proof, policy),
-        (StepDown::Exiting(Fate::Kept), Event::LockLost) => (StepDown::Exiting(Fate::Lost), Vec::new()),
+        (StepDown::Exiting(LockOutcome::Kept), Event::LockLost) => (StepDown::Exiting(LockOutcome::Lost), Vec::new()),
         (StepDown::Exiting(_), _) => (state, Vec::new()),
     }
 }
@@ -154,11 +154,11 @@ fn stopping(proof: Option<Fenced>, end: Option<ShutdownPosition>, policy: &Polic
             // `primary_stop_timeout` applies only in the synchronous modes, whose elections keep every acknowledged commit.
             Lock::HandOver if policy.timeout.is_some() => find_successor(proof, None, true, policy),
             // Without a shutdown checkpoint the end of the WAL is unknown, so no successor can prove that it has all of it.
-            Lock::HandOver | Lock::Offer | Lock::Keep => exited(Fate::Kept, proof, policy),
+            Lock::HandOver | Lock::Offer | Lock::Keep => exited(LockOutcome::Kept, proof, policy),
             Lock::Release => release_after_exit(proof, end, policy),
-            Lock::Forget => exited(Fate::Lost, proof, policy),
+            Lock::Forget => exited(LockOutcome::Lost, proof, policy),
         },
-        (Event::LockLost, _) => (StepDown::Exiting(Fate::Lost), vec![Command::Abort]),
+        (Event::LockLost, _) => (StepDown::Exiting(LockOutcome::Lost), vec![Command::Abort]),
         (Event::Yield(_), Some(proof)) if policy.lock == Lock::Release => release_to_successor(proof, end, false, policy),
         _ => (StepDown::Stopping { proof, end }, Vec::new()),
     }
@@ -169,15 +169,15 @@ fn awaiting_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: 
         Event::SuccessorReady => release_to_successor(proof, end, has_exited, policy),
         Event::Yield(_) if policy.lock == Lock::Release => {
             let (state, commands) = release_to_successor(proof, end, has_exited, policy);
-            (state, [vec![Command::Certify(end)], commands].concat())
+            (state, [vec![Command::ListStandbys(end)], commands].concat())
         }
         Event::Exited(..) if policy.lock == Lock::Release => release_after_exit(proof, end, policy),
         Event::Exited(..) => (StepDown::AwaitingSuccessor { proof, end, has_exited: true }, Vec::new()),
-        Event::NoSuccessor if has_exited => exited(Fate::Kept, proof, policy),
-        Event::LockLost if has_exited => exited(Fate::Lost, proof, policy),
+        Event::NoSuccessor if has_exited => exited(LockOutcome::Kept, proof, policy),
+        Event::LockLost if has_exited => exited(LockOutcome::Lost, proof, policy),
         // The checkpoint is on disk. The postmaster may only be waiting for a stalled standby or the archiver.
-        Event::NoSuccessor => (StepDown::Exiting(Fate::Kept), vec![Command::Abort]),
-        Event::LockLost => (StepDown::Exiting(Fate::Lost), vec![Command::Abort]),
+        Event::NoSuccessor => (StepDown::Exiting(LockOutcome::Kept), vec![Command::Abort]),
+        Event::LockLost => (StepDown::Exiting(LockOutcome::Lost), vec![Command::Abort]),
         _ => (StepDown::AwaitingSuccessor { proof, end, has_exited }, Vec::new()),
     }
 }
@@ -201,18 +201,18 @@ fn find_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: bool
 }
 
 fn release_to_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: bool, policy: &Policy) -> Transition {
-    let state = if has_exited { StepDown::Released } else { StepDown::Exiting(Fate::Released) };
+    let state = if has_exited { StepDown::Released } else { StepDown::Exiting(LockOutcome::Released) };
     (state, vec![Command::Demote, release(proof, end, policy)])
 }
 
 fn release_after_exit(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Transition {
-    let (state, mut commands) = exited(Fate::Released, proof, policy);
+    let (state, mut commands) = exited(LockOutcome::Released, proof, policy);
     // Only an exiting agent runs a step-down regardless of the server's state, so its server may have stopped earlier.
-    let may_have_stopped_earlier = policy.then == Then::MayResume;
+    let may_have_stopped_earlier = policy.then == RoleAfterStop::MayResume;
     if end.is_some() || may_have_stopped_earlier {
-        commands.push(Command::Certify(end));
+        commands.push(Command::ListStandbys(end));
     }
-    if end.is_some() && policy.then != Then::Standby {
+    if end.is_some() && policy.then != RoleAfterStop::Standby {
         // The role in the member key shows the other members that this primary will not resume.
         commands.push(Command::Demote);
     }
@@ -226,18 +226,18 @@ fn release(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Com
     Command::Lease(LeaseCommand::Release(proof, position))
 }
 
-fn exited(fate: Fate, proof: Fenced, policy: &Policy) -> Transition {
+fn exited(fate: LockOutcome, proof: Fenced, policy: &Policy) -> Transition {
     let mut commands = disarm_watchdog(proof, policy);
-    if policy.then == Then::Standby {
+    if policy.then == RoleAfterStop::Standby {
         commands.push(Command::Demote);
     }
-    if fate == Fate::Lost {
+    if fate == LockOutcome::Lost {
         commands.push(Command::Lease(LeaseCommand::Drop(proof)));
     }
-    let state = if fate == Fate::Kept { StepDown::HoldingLock { proof } } else { StepDown::Released };
+    let state = if fate == LockOutcome::Kept { StepDown::HoldingLock { proof } } else { StepDown::Released };
     (state, commands)
 }
 
 fn disarm_watchdog(proof: Fenced, policy: &Policy) -> Vec<Command> {
-    if policy.then == Then::Resumes { Vec::new() } else { vec![Command::DisarmWatchdog(proof)] }
+    if policy.then == RoleAfterStop::Resumes { Vec::new() } else { vec![Command::DisarmWatchdog(proof)] }
 }

@@ -32,7 +32,7 @@ pub(crate) use self::machine::{Event, StepDown};
 pub(crate) use self::policy::Cause;
 pub(crate) use self::prepare::{Preparer, Status};
 use super::Engine;
-use super::watchdog::Keeper;
+use super::watchdog::WatchdogHandle;
 use crate::cancel::Cancel;
 use crate::ports::{Peers, Postgres};
 use crate::routers::{Drained, Routers};
@@ -92,7 +92,7 @@ pub(crate) struct Executor {
     postgres: Arc<dyn Postgres>,
     peers: Arc<dyn Peers>,
     clock: Arc<dyn Clock>,
-    watchdog: Keeper,
+    watchdog: WatchdogHandle,
     routers: Routers,
     settings: Arc<EffectiveSettings>,
     last_view: watch::Receiver<Option<Arc<ClusterView>>>,

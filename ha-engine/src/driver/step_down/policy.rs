@@ -102,7 +102,7 @@ pub(super) enum Lock {
 
 /// The role of the server after the stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Then {
+pub(super) enum RoleAfterStop {
     Standby,
     /// The server keeps its role, and may resume as the primary while the lease is unbroken.
     MayResume,
@@ -118,7 +118,7 @@ pub(super) struct Policy {
     pub(super) abort: Abort,
     pub(super) senders: Senders,
     pub(super) lock: Lock,
-    pub(super) then: Then,
+    pub(super) then: RoleAfterStop,
 }
 
 impl Policy {
@@ -127,8 +127,8 @@ impl Policy {
         use self::Lock::*;
         use self::Mode::*;
         use self::Preparation::*;
+        use self::RoleAfterStop::*;
         use self::Senders::*;
-        use self::Then::*;
 
         #[rustfmt::skip]
         let (preparation, mode, limit, senders, lock, then) = match cause {

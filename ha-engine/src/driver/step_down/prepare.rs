@@ -13,11 +13,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::consumers::Consumers;
-use crate::decide::operator::catch_up::{self, CatchUp, Demands, Step};
+use crate::decide::operator::catch_up::{self, CatchUp, CatchUpPolicy, Step};
 use crate::stall::Stall;
 
 /// Work that ends within this time is neither reported nor repeated.
-pub(super) const QUICK: Duration = Duration::from_secs(2);
+pub(super) const SLOW_THRESHOLD: Duration = Duration::from_secs(2);
 /// The maximum number of rounds. A server that dirties buffers as fast as it writes them gains nothing from more.
 const MAX_ROUNDS: usize = 4;
 /// The initial interval between two samples, which then doubles up to the maximum.
@@ -44,7 +44,7 @@ impl Status {
 
     /// Whether the preparation has taken long enough for the cluster to change.
     pub(super) fn is_slow(&self) -> bool {
-        self.began.elapsed() >= QUICK
+        self.began.elapsed() >= SLOW_THRESHOLD
     }
 
     pub(super) fn show(&mut self, message: String) {
@@ -71,7 +71,7 @@ impl Drop for Status {
 #[derive(Debug)]
 pub(crate) struct Preparer {
     consumers: Consumers,
-    demands: Demands,
+    demands: CatchUpPolicy,
     /// How long the checkpointer may make no progress before the preparation continues without it.
     stall_limit: Duration,
     catch_up: CatchUp,
@@ -83,7 +83,7 @@ pub(crate) struct Preparer {
 }
 
 impl Preparer {
-    pub(crate) fn new(consumers: Consumers, demands: Demands, stall_limit: Duration) -> Self {
+    pub(crate) fn new(consumers: Consumers, demands: CatchUpPolicy, stall_limit: Duration) -> Self {
         let catch_up = CatchUp::default();
         Self { consumers, demands, stall_limit, catch_up, began: Instant::now(), has_flushed: false, slots_in_use: BTreeSet::new() }
     }
@@ -100,7 +100,7 @@ impl Preparer {
             self.catch_up(status).await?;
             // Clients have dirtied buffers for as long as the round took.
             let took = began.elapsed();
-            let has_waited = took >= flushed_in + QUICK;
+            let has_waited = took >= flushed_in + SLOW_THRESHOLD;
             if !has_waited && !is_worth_repeating(took, previous) {
                 break;
             }
@@ -144,7 +144,7 @@ impl Preparer {
             };
             failures = 0;
             for sender in &backlog.senders {
-                if !self.catch_up.knows(sender) {
+                if !self.catch_up.contains(sender) {
                     self.catch_up.add(sender, self.consumers.exposure(sender).await);
                     self.slots_in_use.extend(sender.slot.clone().filter(|_| sender.is_logical));
                 }
@@ -164,5 +164,5 @@ impl Preparer {
 
 /// Whether another round would clearly shorten the outage: the last round `took` a while, but much less than the `previous` one.
 pub(super) fn is_worth_repeating(took: Duration, previous: Duration) -> bool {
-    took >= QUICK && took < previous / 4 * 3
+    took >= SLOW_THRESHOLD && took < previous / 4 * 3
 }

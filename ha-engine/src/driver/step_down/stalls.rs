@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::consumers::Consumers;
-use super::machine::{Event, Fate, StepDown};
+use super::machine::{Event, LockOutcome, StepDown};
 use super::policy::{Abort, Lock, Policy, Senders};
 use super::{Executor, Request};
 use crate::decide::operator::catch_up::{self, Exposure};
@@ -49,7 +49,7 @@ pub(super) struct Blocking {
 }
 
 /// Whether to terminate a WAL sender.
-pub(super) fn must_end(sender: &WalSender, exposure: Exposure, blocking: Blocking, policy: &Policy) -> bool {
+pub(super) fn must_terminate(sender: &WalSender, exposure: Exposure, blocking: Blocking, policy: &Policy) -> bool {
     let is_spared = policy.senders == Senders::Spared || (policy.senders == Senders::Logical && !sender.is_logical);
     if is_spared || exposure == Exposure::Member {
         return false;
@@ -108,7 +108,7 @@ pub(super) async fn end_blocking_senders(
             };
             let blocking =
                 Blocking { in_total: known.since.elapsed(), without_progress: known.progress.unchanged_for(sender.progress.clone()) };
-            if !known.is_terminated && must_end(sender, known.exposure, blocking, &policy) {
+            if !known.is_terminated && must_terminate(sender, known.exposure, blocking, &policy) {
                 known.is_terminated = true;
                 if known.exposure == Exposure::AtRisk && sender.is_logical {
                     let obstacle = catch_up::refusal(sender, "has not confirmed the last changes");
@@ -133,7 +133,7 @@ pub(super) fn is_only_checkpoint_left(state: StepDown, work: ShutdownWork) -> bo
     if work.has_logical_senders || has_files {
         return false;
     }
-    state == StepDown::Exiting(Fate::Released) && !work.is_checkpointed
+    state == StepDown::Exiting(LockOutcome::Released) && !work.is_checkpointed
 }
 
 /// Distinguishes a hung archiver from a slow one. Killing a command in the middle of a copy would leave a truncated file in the archive.
@@ -155,7 +155,7 @@ impl ArchiverWatch {
 }
 
 impl Executor {
-    /// Sends [`Event::Dispensable`] once the rest of the shutdown is not worth waiting for.
+    /// Sends [`Event::AbortShutdown`] once the rest of the shutdown is not worth waiting for.
     pub(super) async fn abort_when(self, abort: Abort, state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
         let mut archiver = ArchiverWatch::new();
         let mut shutdown = Stall::new(SHUTDOWN_STALL_TIMEOUT);
@@ -182,7 +182,7 @@ impl Executor {
             };
             tracing::warn!("stopping PostgreSQL immediately: {reason}");
             // The step-down may have ended.
-            let _ = signals.send(Event::Dispensable).await;
+            let _ = signals.send(Event::AbortShutdown).await;
             return;
         }
     }

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use self::listing::ExtraStandby;
 use super::machine::{Event, StepDown};
 use super::policy::Lock;
-use super::prepare::{QUICK, Status, is_worth_repeating};
+use super::prepare::{SLOW_THRESHOLD, Status, is_worth_repeating};
 use super::{Executor, Order};
 use crate::cancel::Cancel;
 use crate::decide::election::facts::Election;
@@ -21,7 +21,7 @@ use crate::decide::election::successors::Successors;
 use crate::decide::operator::catch_up::{self, Trend};
 use crate::decide::operator::switchover::{self, Phase, Progress, Step};
 use crate::decide::role::handover;
-use crate::driver::polling::{PEER, Polling};
+use crate::driver::polling::{PEER_TIMEOUT, Polling};
 use crate::types::observation::Monitor;
 use crate::types::server::ShutdownPosition;
 use crate::types::sync_sample::SyncSample;
@@ -86,7 +86,7 @@ impl Search {
     /// Completes when the operator has withdrawn or replaced the request.
     pub(super) async fn until_withdrawn(mut self) -> String {
         loop {
-            sleep(QUICK).await;
+            sleep(SLOW_THRESHOLD).await;
             self.view = self.node.last_view.borrow().clone().unwrap_or_default();
             // The loop's view may predate the request's last change.
             if !self.is_requested() && self.reload().await.is_ok() && !self.is_requested() {
@@ -100,14 +100,14 @@ impl Search {
     }
 
     async fn reload(&mut self) -> Result<(), String> {
-        self.view = Arc::new(self.node.dcs.load(self.budget()).await.map_err(|_| "the store cannot be reached")?);
+        self.view = Arc::new(self.node.dcs.load(self.retry_deadline()).await.map_err(|_| "the store cannot be reached")?);
         Ok(())
     }
 
     async fn await_promises(&mut self) -> Result<(), String> {
         let began = self.node.clock.now();
         self.run_phase(Phase::Promises, began, None).await?;
-        if self.node.clock.now() < began + PEER {
+        if self.node.clock.now() < began + PEER_TIMEOUT {
             return Ok(());
         }
         // The decision to step down is outdated after a longer wait.
@@ -120,7 +120,7 @@ impl Search {
             return Err(WITHDRAWN.to_owned());
         }
         let successors = self.successors();
-        let reports = self.node.peers.reports(&successors.targets, Deadline::after(PEER)).await;
+        let reports = self.node.peers.reports(&successors.targets, Deadline::after(PEER_TIMEOUT)).await;
         if switchover::has_candidate_responded(&successors, &reports) { Ok(()) } else { Err("no candidate responds".to_owned()) }
     }
 
@@ -135,7 +135,7 @@ impl Search {
         let began = self.node.clock.now();
         if global.standby_cluster.is_some() {
             // A standby leader that no longer streams from the remote cluster may have the only copy of its WAL.
-            return match self.node.postgres.observe(false, self.budget()).await.monitor {
+            return match self.node.postgres.observe(false, self.retry_deadline()).await.monitor {
                 Monitor::Standby(own) if !own.is_streaming() => {
                     self.run_phase(Phase::Receive(own.received.max(own.replayed)), began, Some(status)).await
                 }
@@ -144,7 +144,7 @@ impl Search {
         }
         let limit = switchover::time_limit(global);
         // Commits are about to wait for a candidate that is not synchronous yet, so it must be close behind.
-        let acceptable = if self.successors().unlisted.is_some() { QUICK } else { limit };
+        let acceptable = if self.successors().unlisted.is_some() { SLOW_THRESHOLD } else { limit };
         let mut previous = Duration::MAX;
         loop {
             let began = self.node.clock.now();
@@ -169,7 +169,7 @@ impl Search {
     /// Waits for the candidate when no WAL marker can be written. If every login fails, the agent may have no session, and the last
     /// published position replaces the marker. The lock still goes only to a candidate that has the shutdown checkpoint.
     async fn await_candidate_without_session(&mut self, began: Moment, status: &mut Status) -> Result<(), String> {
-        let probes = self.node.postgres.probe(self.budget()).await;
+        let probes = self.node.postgres.probe(self.retry_deadline()).await;
         if probes.is_none_or(|probes| probes.login_error.is_none()) {
             return Err("the primary cannot write WAL".to_owned());
         }
@@ -264,8 +264,8 @@ impl Search {
                 progress.replay = Some(self.replay_positions(&successors).await);
             }
             if let Some(lag) = switchover::lag(phase, &successors, &progress) {
-                progress.stalled = trend.see(lag, waited);
-                if let Some(status) = status.as_mut().filter(|_| waited >= QUICK / 2) {
+                progress.stalled = trend.observe(lag, waited);
+                if let Some(status) = status.as_mut().filter(|_| waited >= SLOW_THRESHOLD / 2) {
                     status.show(format!("the candidate is {} behind", catch_up::size(lag)));
                 }
             }
@@ -273,14 +273,14 @@ impl Search {
                 Step::SwitchSegment if !has_switched => {
                     has_switched = true;
                     if self.node.postgres.archives_wal().await {
-                        self.node.postgres.write_wal_marker(true, self.budget()).await;
+                        self.node.postgres.write_wal_marker(true, self.retry_deadline()).await;
                     }
                 }
                 Step::Wait | Step::SwitchSegment => {}
                 Step::Proceed => return Ok(()),
                 Step::Certify(record) => {
                     // If the write fails, this node votes or takes the lock back once it runs as a standby.
-                    self.write_listing(&record, Deadline::after(PEER)).await;
+                    self.write_listing(&record, Deadline::after(PEER_TIMEOUT)).await;
                     return Ok(());
                 }
                 Step::Abort(reason) => return Err(reason),
@@ -290,11 +290,11 @@ impl Search {
     }
 
     async fn replay_positions(&self, successors: &Successors<'_>) -> (SyncSample, ClusterView) {
-        let sample = self.node.postgres.synchronous_replication(self.budget()).await.unwrap_or_default();
+        let sample = self.node.postgres.synchronous_replication(self.retry_deadline()).await.unwrap_or_default();
         if successors.candidates.iter().all(|name| sample.walsender(name.as_str()).is_some()) {
             return (sample, ClusterView::default());
         }
-        (sample, self.node.dcs.load(self.budget()).await.unwrap_or_default())
+        (sample, self.node.dcs.load(self.retry_deadline()).await.unwrap_or_default())
     }
 
     fn successors(&self) -> Successors<'_> {
@@ -311,7 +311,7 @@ impl Search {
         self.node.dcs.sites().requested
     }
 
-    fn budget(&self) -> Deadline {
+    fn retry_deadline(&self) -> Deadline {
         Deadline::after(self.node.settings.global.retry_timeout)
     }
 }

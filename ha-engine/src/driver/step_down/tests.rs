@@ -4,9 +4,9 @@ use dcs_core::model::{ClusterView, Lsn};
 use serde_json::json;
 
 use super::consumers::may_serve_member;
-use super::machine::{Command, Event, Fate, LeaseCommand, StepDown, next};
+use super::machine::{Command, Event, LeaseCommand, LockOutcome, StepDown, next};
 use super::policy::{Cause, Lock, Policy};
-use super::stalls::{ArchiverWatch, Blocking, is_only_checkpoint_left, must_end};
+use super::stalls::{ArchiverWatch, Blocking, is_only_checkpoint_left, must_terminate};
 use crate::decide::operator::catch_up::Exposure;
 use crate::driver::fenced::Fenced;
 use crate::settings::GlobalConfig;
@@ -67,7 +67,7 @@ fn no_event_order_disarms_guards_early() {
         [Event::SessionsEnded(proof()), Event::Checkpointed(proof(), END), Event::Exited(proof(), Some(END)), Event::Exited(proof(), None)];
     let others =
         [Event::SuccessorReady, Event::NoSuccessor, Event::StopFailed, Event::LockLost, Event::StoreUnreachable, Event::Yield(None)];
-    let alphabet = [&proofs[..], &others, &[Event::Dispensable]].concat();
+    let alphabet = [&proofs[..], &others, &[Event::AbortShutdown]].concat();
     for cause in CAUSES {
         let policy = policy(cause, true);
         for number in 0..alphabet.len().pow(4) {
@@ -127,7 +127,7 @@ fn wal_sender_of_member_is_not_terminated() {
     ] {
         let sender = WalSender { application_name: name.to_owned(), is_logical, ..WalSender::default() };
         let exposure = if may_serve_member(&sender, Some(&view)) { Exposure::Member } else { Exposure::Resumable };
-        assert_eq!(must_end(&sender, exposure, blocking(5, 5), &policy(cause, false)), is_terminated, "{cause:?} {name}");
+        assert_eq!(must_terminate(&sender, exposure, blocking(5, 5), &policy(cause, false)), is_terminated, "{cause:?} {name}");
     }
     assert!(may_serve_member(&WalSender::default(), None), "without a view, any physical sender may serve a member");
 }
@@ -155,7 +155,7 @@ fn wal_sender_timeout_depends_on_progress_and_exposure() {
         let timeout = (sender_timeout > 0).then(|| Duration::from_secs(sender_timeout));
         let sender = WalSender { is_logical: true, timeout, ..WalSender::default() };
         assert_eq!(
-            must_end(&sender, exposure, blocking, &policy(cause, has_stop_timeout)),
+            must_terminate(&sender, exposure, blocking, &policy(cause, has_stop_timeout)),
             is_terminated,
             "{cause:?} {exposure:?} {blocking:?}"
         );
@@ -187,7 +187,7 @@ async fn archiver_counts_as_hung_only_without_progress() {
 
 #[test]
 fn replaced_primary_waits_for_consumers_and_archiver() {
-    let released = StepDown::Exiting(Fate::Released);
+    let released = StepDown::Exiting(LockOutcome::Released);
     let idle = ShutdownWork { unarchived: Some(0), ..ShutdownWork::default() };
     assert!(is_only_checkpoint_left(released, idle));
     assert!(!is_only_checkpoint_left(StepDown::Stopping { proof: Some(proof()), end: None }, idle));

@@ -13,7 +13,7 @@ use crate::types::exclusion::FailsafeCall;
 /// Starts a cluster of three led by `a`, with the given `failsafe_mode`.
 async fn failsafe_cluster(failsafe_mode: bool) -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
-    let nodes = cluster.of_three().await;
+    let nodes = cluster.three_nodes().await;
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "failsafe_mode": failsafe_mode});
     let document = document.as_object().cloned().expect("an object");
     nodes[0].handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
@@ -294,7 +294,7 @@ async fn primary_survives_short_store_outage_with_lost_member() {
         let (cluster, nodes) = with_ttl_10().await;
         let starts = cluster.world.server("a").starts;
         if is_frozen {
-            cluster.world.change("c", |server| server.hesitates = Duration::from_secs(600));
+            cluster.world.change("c", |server| server.failsafe_delay = Duration::from_secs(600));
         } else {
             cluster.world.set_reachable("c", false);
         }
@@ -319,7 +319,7 @@ async fn primary_survives_short_store_outage_with_lost_member() {
 async fn long_outage_with_frozen_member_stops_primary_within_lease() {
     let (cluster, nodes) = with_ttl_10().await;
     let lease = nodes[0].handle.snapshot().lease.expect("a leads");
-    cluster.world.change("c", |server| server.hesitates = Duration::from_secs(600));
+    cluster.world.change("c", |server| server.failsafe_delay = Duration::from_secs(600));
     set_store_connection(&nodes, Connection::Silent);
     cluster.until(Duration::from_secs(30), "a has stopped", || cluster.world.writable().is_empty()).await;
     assert!(cluster.clock.now() + Duration::from_secs(1) < lease.valid_until());

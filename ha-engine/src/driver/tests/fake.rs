@@ -77,14 +77,14 @@ impl FakePostgres {
 
     /// Waits until files can be written.
     async fn until_writable(&self) {
-        self.until(|server| !server.frozen).await;
+        self.until(|server| !server.writes_block).await;
     }
 
     async fn launch(&self, primary: bool, role: Role) -> StartOutcome {
         self.enter(ServerState::Starting, Some(role));
         tokio::time::sleep(OPERATION_TIME).await;
         let started = self.world.change(&self.name, |server| {
-            server.running = server.data && !server.broken && !server.orphan;
+            server.running = server.has_data && !server.start_fails && !server.orphan;
             server.primary = primary;
             server.starts += 1;
             server.running
@@ -127,7 +127,7 @@ fn logical_slot((name, position): (&String, &u64)) -> SlotObservation {
 impl Server {
     fn monitor(&self) -> Monitor {
         match (self.running, self.primary) {
-            _ if self.stuck || self.stopping => Monitor::Failed,
+            _ if self.query_hangs || self.stopping => Monitor::Failed,
             (false, _) => Monitor::NotAsked,
             (true, true) => Monitor::Primary(PrimaryMonitor { timeline: Timeline(self.timeline), lsn: Lsn(self.lsn) }),
             (true, false) => Monitor::Standby(StandbyMonitor {
@@ -165,13 +165,13 @@ impl Postgres for FakePostgres {
         if server.running {
             self.enter(ServerState::Running, Some(if server.primary { Role::Primary } else { Role::Replica }));
         }
-        !server.is_secretive
+        !server.parameters_unreadable
     }
 
     async fn observe(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
-        self.until(|server| !server.hangs).await;
+        self.until(|server| !server.data_dir_hangs).await;
         let server = self.server();
-        if server.stuck {
+        if server.query_hangs {
             tokio::time::sleep_until(deadline.instant()).await;
         }
         let local = self.local();
@@ -180,13 +180,13 @@ impl Postgres for FakePostgres {
             role: local.role,
             since: local.since,
             postmaster: if server.running { Postmaster::Running { pid: 1, started_at: 1 } } else { Postmaster::None },
-            data_dir: match server.data {
+            data_dir: match server.has_data {
                 true => DataDir::Present { recovery_file: !server.primary, backup_label: false, half_rewound: false },
                 false => DataDir::Empty,
             },
             unfinished: server.unfinished,
             copied: server.copied,
-            system_id: SystemId::parse(SYSTEM_ID).filter(|_| server.data),
+            system_id: SystemId::parse(SYSTEM_ID).filter(|_| server.has_data),
             monitor: server.monitor(),
             slots: (with_slots && server.running).then(|| server.all_slots()),
             major_version: Some(150_000),
@@ -262,10 +262,10 @@ impl Postgres for FakePostgres {
     async fn apply_settings(&self, settings: Arc<EffectiveSettings>, _: bool) -> bool {
         self.until_writable().await;
         self.world.change(&self.name, |server| {
-            if !server.is_secretive {
+            if !server.parameters_unreadable {
                 server.applied.push(settings.global.maximum_lag_on_failover);
             }
-            !server.is_secretive
+            !server.parameters_unreadable
         })
     }
 
@@ -306,14 +306,14 @@ impl Postgres for FakePostgres {
         };
         let clean = before.primary && request.mode == StopMode::Fast;
         if clean {
-            self.until(|server| !server.clients_stay || !server.running).await;
+            self.until(|server| !server.clients_keep_writing || !server.running).await;
             if !self.server().running {
                 return StopOutcome::Stopped(None);
             }
         }
         self.world.change(&self.name, |server| {
             server.stopping = true;
-            server.aborted += u32::from(server.primary && request.mode == StopMode::Immediate);
+            server.immediate_stops += u32::from(server.primary && request.mode == StopMode::Immediate);
         });
         if clean && let Some(events) = events {
             let _ = events.send(StopEvent::BackendsGone).await;
@@ -444,15 +444,15 @@ impl Postgres for FakePostgres {
     }
 
     async fn write_wal_record(&self, _: Deadline) {
-        self.world.change(&self.name, |server| server.records += 1);
+        self.world.change(&self.name, |server| server.wal_records += 1);
     }
 
     async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
         let server = self.server();
-        if !server.running || !server.primary || server.stuck {
+        if !server.running || !server.primary || server.query_hangs {
             return None;
         }
-        let names = StandbyNames::parse(&server.names).expect("the agent sets a valid value");
+        let names = StandbyNames::parse(&server.synchronous_names).expect("the agent sets a valid value");
         let sync_state = if names.kind == Kind::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
         let streams =
             |other: &Server| other.running && !other.primary && !other.disconnected && other.following.as_deref() == Some(&self.name);
@@ -470,7 +470,7 @@ impl Postgres for FakePostgres {
         let walsenders = others.iter().filter(|(_, other)| streams(other)).map(|(name, other)| walsender(name, other));
         let walsenders = walsenders.chain(server.outside_receivers.iter().map(|name| walsender(name, &server)));
         Some(SyncSample {
-            names: server.names.clone(),
+            names: server.synchronous_names.clone(),
             settled: true,
             flushed: Lsn(server.lsn),
             commits_wait: server.commits_wait,
@@ -482,8 +482,8 @@ impl Postgres for FakePostgres {
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
         tokio::time::sleep(OPERATION_TIME).await;
         self.world.change(&self.name, |server| {
-            let former = std::mem::replace(&mut server.names, text.unwrap_or_default().to_owned());
-            server.former_names.push(former);
+            let former = std::mem::replace(&mut server.synchronous_names, text.unwrap_or_default().to_owned());
+            server.former_synchronous_names.push(former);
         });
         Ok(self.synchronous_replication(deadline).await)
     }
@@ -500,7 +500,7 @@ impl Postgres for FakePostgres {
 
     async fn bootstrap(&self, _: &BootstrapSettings, _: &Cancel) -> Result<(), OperationFailed> {
         self.world.change(&self.name, |server| {
-            *server = Server { data: true, unfinished: true, timeline: 1, lsn: 1000, ..Server::default() };
+            *server = Server { has_data: true, unfinished: true, timeline: 1, lsn: 1000, ..Server::default() };
         });
         self.launch(true, Role::Primary).await;
         Ok(())
@@ -527,7 +527,7 @@ impl Postgres for FakePostgres {
             *server = Server {
                 rebuilt: server.rebuilt + 1,
                 copied: true,
-                kept: server.kept.clone(),
+                kept_wal: server.kept_wal.clone(),
                 running: false,
                 primary: false,
                 following: None,
@@ -567,7 +567,7 @@ impl Postgres for FakePostgres {
             if server.disk_full {
                 return Err(OperationFailed("no space left on device".to_owned()));
             }
-            server.kept.push(wal.since);
+            server.kept_wal.push(wal.since);
             Ok(KeptWal { directory: wal.directory.join("copy"), segments: 1 })
         })
     }
@@ -610,7 +610,7 @@ impl Postgres for FakePostgres {
         tokio::time::sleep(OPERATION_TIME).await;
         let leader = work.look.as_ref().and_then(|look| {
             let leader = self.world.server(&look.leader.name);
-            let kept = |_: &String| (look.physical.clone(), self.server().feeds_back.then_some(TransactionId(700)));
+            let kept = |_: &String| (look.physical.clone(), self.server().forces_feedback.then_some(TransactionId(700)));
             leader.running.then(|| LeaderSlots {
                 physical: look.physical.clone(),
                 catalog_xmins: leader
@@ -620,7 +620,7 @@ impl Postgres for FakePostgres {
                     .into_iter()
                     .chain(leader.logical_slots.keys().map(|name| (name.clone(), Some(TransactionId(700)))))
                     .collect(),
-                sends_feedback: self.server().feeds_back,
+                sends_feedback: self.server().forces_feedback,
             })
         });
         self.world.change(&self.name, |server| {
@@ -665,7 +665,7 @@ impl Postgres for FakePostgres {
     }
 
     async fn enforce_feedback(&self, on: bool) -> Result<(), OperationFailed> {
-        self.world.change(&self.name, |server| server.feeds_back = on);
+        self.world.change(&self.name, |server| server.forces_feedback = on);
         Ok(())
     }
 }

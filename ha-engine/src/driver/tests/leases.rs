@@ -29,8 +29,8 @@ async fn lock_owner(node: &Node) -> Option<MemberName> {
 #[tokio::test(start_paused = true)]
 async fn leader_renews_lock_before_polling_hung_server() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
-    cluster.world.change("a", |server| server.stuck = true);
+    let [a, _b, _c] = cluster.three_nodes().await;
+    cluster.world.change("a", |server| server.query_hangs = true);
     let woken = cluster.clock.now();
     a.handle.wake();
     tokio::time::sleep(SECOND).await;
@@ -42,7 +42,7 @@ async fn leader_renews_lock_before_polling_hung_server() {
 #[tokio::test(start_paused = true)]
 async fn lease_starts_at_request_not_at_response() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     let valid_until = || a.handle.snapshot().lease.map(|lease| lease.valid_until());
     let before = valid_until();
     // A second cycle may follow immediately. Delay its renewal too, so that the test observes a delayed one.
@@ -75,13 +75,13 @@ async fn late_renewal_response_does_not_feed_watchdog() {
 #[tokio::test(start_paused = true)]
 async fn lease_is_shortened_before_shorter_ttl_is_sent() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let lease = a.handle.snapshot().lease.expect("a leads");
     a.plan.next(Some(Call::Renew), Fault::Delay(SECOND * 3));
     configure(&b, json!({"ttl": 20, "loop_wait": 5, "retry_timeout": 5})).await;
     a.handle.wake();
     tokio::time::sleep(SECOND).await;
-    let held = a.guard.holds().expect("the guard is armed");
+    let held = a.guard.current_hold().expect("the guard is armed");
     assert!(held.until < lease.sent_at() + SECOND * 20, "{held:?} {lease:?}");
 }
 
@@ -89,7 +89,7 @@ async fn lease_is_shortened_before_shorter_ttl_is_sent() {
 #[tokio::test(start_paused = true)]
 async fn promotion_is_abandoned_after_lease_expires() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     for name in ["b", "c"] {
         cluster.world.change(name, |server| server.pre_promote = PrePromote::Takes(SECOND * 45));
     }
@@ -108,7 +108,7 @@ async fn promotion_is_abandoned_after_lease_expires() {
 async fn queued_restart_does_not_start_primary_without_lease() {
     let cluster = Cluster::new();
     let mut engine = cluster.agent(settings("a"), "a").engine;
-    cluster.world.change("a", |server| (server.data, server.primary) = (true, true));
+    cluster.world.change("a", |server| (server.has_data, server.primary) = (true, true));
     engine.postgres.set_role(Role::Demoted);
     assert!(engine.start_task(Task::Restart { timeout: SECOND * 10 }, None));
     tokio::time::sleep(SECOND * 60).await;
@@ -124,8 +124,8 @@ async fn primary_keeps_lock_until_stop_succeeds() {
     cluster.until(SECOND * 30, "a leads", || is_leader(&leader) && cluster.world.writable() == ["a"]).await;
     // The required watchdog device disappears during a pause, so the leader must step down afterwards.
     configure(&leader, json!({"pause": true})).await;
-    cluster.until(SECOND * 12, "a is paused", || leader.watchdog.deeds().last().is_some_and(|call| call == "closed")).await;
-    leader.watchdog.there.store(false, std::sync::atomic::Ordering::Relaxed);
+    cluster.until(SECOND * 12, "a is paused", || leader.watchdog.calls().last().is_some_and(|call| call == "closed")).await;
+    leader.watchdog.is_present.store(false, std::sync::atomic::Ordering::Relaxed);
     cluster.world.change("a", |server| server.unstoppable = true);
     configure(&leader, json!({"pause": false})).await;
     for _ in 0..60 {
@@ -145,14 +145,14 @@ async fn primary_keeps_lock_until_stop_succeeds() {
 async fn failsafe_acknowledgements_are_awaited_until_lease_ends() {
     for (delay, stays_primary) in [(SECOND * 2, true), (SECOND * 60, false)] {
         let cluster = Cluster::new();
-        let nodes = cluster.of_three().await;
+        let nodes = cluster.three_nodes().await;
         configure(&nodes[0], json!({"failsafe_mode": true})).await;
         tokio::time::sleep(SECOND * 21).await;
-        cluster.world.change("b", |server| server.hesitates = delay);
+        cluster.world.change("b", |server| server.failsafe_delay = delay);
         nodes.iter().for_each(|node| node.plan.set_connection(Connection::Silent));
         tokio::time::sleep(SECOND * 60).await;
         assert_eq!(cluster.world.writable() == ["a"], stays_primary, "{delay:?}");
-        assert_eq!(cluster.world.server("a").aborted, 0, "there was time for a clean stop");
+        assert_eq!(cluster.world.server("a").immediate_stops, 0, "there was time for a clean stop");
     }
 }
 
@@ -164,19 +164,19 @@ async fn late_failsafe_acknowledgement_does_not_extend_lease() {
     let mut engine = cluster.agent(settings("a"), "a").engine;
     engine.report(crate::decide::events::Event::LockRenewed(LeaderLease::granted(cluster.clock.now(), SECOND * 30), true));
     let appeal = Appeal { targets: Vec::new(), slots: None };
-    assert!(matches!(engine.ask_for_word(&appeal).await, Answer::Word(Some(_))));
+    assert!(matches!(engine.run_failsafe_check(&appeal).await, Answer::Word(Some(_))));
     tokio::time::sleep(SECOND * 30).await;
-    assert!(matches!(engine.ask_for_word(&appeal).await, Answer::Word(None)));
+    assert!(matches!(engine.run_failsafe_check(&appeal).await, Answer::Word(None)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_cycle_does_not_delay_renewal_at_ttl_5() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     configure(&a, json!({"ttl": 5, "loop_wait": 1, "retry_timeout": 2, "quorate": {"low_ttl": true}})).await;
     cluster.until(SECOND * 20, "the ttl is in force", || a.handle.snapshot().settings.global.ttl == SECOND * 5).await;
     tokio::time::sleep(SECOND * 3).await;
-    cluster.world.change("a", |server| server.stuck = true);
+    cluster.world.change("a", |server| server.query_hangs = true);
     for _ in 0..70 {
         tokio::time::sleep(SECOND / 10).await;
         let age = cluster.clock.now().saturating_since(a.handle.snapshot().lease.expect("a leads").sent_at());
@@ -187,7 +187,7 @@ async fn slow_cycle_does_not_delay_renewal_at_ttl_5() {
 #[tokio::test(start_paused = true)]
 async fn renewal_waits_for_no_other_write() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     configure(&a, json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 9})).await;
     tokio::time::sleep(SECOND * 12).await;
     // Drop the write of `/sync`, and the writes of the following cycles.

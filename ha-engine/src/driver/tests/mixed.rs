@@ -14,7 +14,7 @@ use super::Cluster;
 async fn node_on_old_timeline_reports_nofailover_to_patroni() {
     let soon = || Deadline::after(Duration::from_secs(5));
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     c.task.abort();
     cluster.world.change("c", |server| (server.timeline, server.lsn) = (2, 1100));
     cluster.world.change("b", |server| server.lsn = 5000);

@@ -1,8 +1,8 @@
 //! Tests of the loop with an in-memory store, fake servers and virtual time: deadlines, cancellation and ordering.
 
-mod abandoned;
 mod failsafe;
 mod fake;
+mod fake_ports;
 mod lease_guard;
 mod leases;
 mod mixed;
@@ -16,10 +16,10 @@ mod rollback;
 mod slots;
 mod standby_clusters;
 mod standbys;
+mod startup_without_store;
 mod stops;
 mod store;
 mod store_errors;
-mod surroundings;
 mod switchover;
 mod synchronous;
 mod watchdog;
@@ -36,7 +36,7 @@ use dcs_core::{Clock, Deadline, TokioClock, memory};
 use serde_json::json;
 
 use self::fake::FakePostgres;
-use self::surroundings::{FakeGuard, FakePeers, FakeWatchdog};
+use self::fake_ports::{FakeGuard, FakePeers, FakeWatchdog};
 use self::world::World;
 use super::handle::{Command, EngineHandle};
 use super::{Ended, Engine, Parts};
@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     /// Starts a cluster of the leader `a` and the standbys `b` and `c`.
-    async fn of_three(&self) -> [Node; 3] {
+    async fn three_nodes(&self) -> [Node; 3] {
         let a = self.node("a").await;
         self.until(Duration::from_secs(30), "a leads", || self.world.writable() == ["a"] && is_leader(&a)).await;
         let b = self.node("b").await;
@@ -172,14 +172,14 @@ async fn single_node_bootstraps_and_leads() {
 async fn bootstrap_interrupted_after_initdb_starts_over() {
     let cluster = Cluster::new();
     let killed = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "initdb has ended", || cluster.world.server("a").data).await;
+    cluster.until(Duration::from_secs(30), "initdb has ended", || cluster.world.server("a").has_data).await;
     killed.task.abort();
     // The bootstrap task outlives the aborted loop.
     cluster.until(Duration::from_secs(30), "the server runs", || cluster.world.writable() == ["a"]).await;
 
     let next = cluster.node("a").await;
     assert_eq!(next.task.await.expect("the engine exits"), Ended::Fatal("Failed to bootstrap cluster".to_owned()));
-    assert!(!cluster.world.server("a").data);
+    assert!(!cluster.world.server("a").has_data);
     let last = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "a leads", || is_leader(&last)).await;
     assert!(!cluster.world.server("a").unfinished);
@@ -196,7 +196,7 @@ async fn bootstrap_interrupted_after_claim_starts_over() {
     cluster.until(Duration::from_secs(30), "a claims the bootstrap", || cluster.world.server("a").unfinished).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     killed.task.abort();
-    assert!(!cluster.world.server("a").data && killed.plan.left() == 0);
+    assert!(!cluster.world.server("a").has_data && killed.plan.left() == 0);
 
     let next = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "a leads", || is_leader(&next)).await;
@@ -219,7 +219,7 @@ async fn sleeping_loop_reports_next_run_time() {
 #[tokio::test(start_paused = true)]
 async fn switchover_completes_without_waiting_for_loop_wait() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let request = FailoverRequest { leader: Some(MemberName::from("a")), candidate: Some(MemberName::from("b")), scheduled_at: None };
     a.handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     a.handle.wake();
@@ -244,7 +244,7 @@ async fn switchover_completes_without_waiting_for_loop_wait() {
 #[tokio::test(start_paused = true)]
 async fn dead_leader_is_replaced_when_lock_expires() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     a.task.abort();
     cluster.world.change("a", |server| server.running = false);
     cluster
@@ -256,7 +256,7 @@ async fn dead_leader_is_replaced_when_lock_expires() {
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_stops_before_another_node_leads() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     a.plan.set_connection(Connection::Silent);
     cluster
         .until(Duration::from_secs(60), "another node leads", || {
@@ -270,7 +270,7 @@ async fn partitioned_leader_stops_before_another_node_leads() {
 #[tokio::test(start_paused = true)]
 async fn primary_lease_needs_running_primary_and_valid_lease() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     let lease = a.handle.primary_lease().expect("a is the primary");
     assert!(lease.is_valid(cluster.clock.now()));
     assert!(b.handle.primary_lease().is_none() && c.handle.primary_lease().is_none());
@@ -290,7 +290,7 @@ async fn primary_lease_needs_running_primary_and_valid_lease() {
 #[tokio::test(start_paused = true)]
 async fn restarted_agent_keeps_primary_lock_and_slots() {
     let cluster = Cluster::new();
-    let [a, _b, c] = cluster.of_three().await;
+    let [a, _b, c] = cluster.three_nodes().await;
     let status = || async { a.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded").status };
     c.task.abort();
     // The member key of `c` expires, and the leader records that.
@@ -315,9 +315,9 @@ async fn restarted_agent_keeps_primary_lock_and_slots() {
 #[tokio::test(start_paused = true)]
 async fn fence_stops_primary_while_loop_hangs() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     // Both the monitoring query and the store hang, so only the fence can act.
-    cluster.world.change("a", |server| server.stuck = true);
+    cluster.world.change("a", |server| server.query_hangs = true);
     a.plan.set_connection(Connection::Silent);
     let lease = a.handle.snapshot().lease.expect("a leader has a lease");
     cluster
@@ -332,8 +332,8 @@ async fn fence_stops_primary_while_loop_hangs() {
 #[tokio::test(start_paused = true)]
 async fn leader_with_hung_data_volume_loses_lock_and_stops() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
-    cluster.world.change("a", |server| server.hangs = true);
+    let [a, b, c] = cluster.three_nodes().await;
+    cluster.world.change("a", |server| server.data_dir_hangs = true);
     a.handle.wake();
     cluster
         .until(Duration::from_secs(40), "another node leads", || {
@@ -342,7 +342,7 @@ async fn leader_with_hung_data_volume_loses_lock_and_stops() {
             is_leader(&b) || is_leader(&c)
         })
         .await;
-    cluster.world.change("a", |server| server.hangs = false);
+    cluster.world.change("a", |server| server.data_dir_hangs = false);
     let follows = || cluster.world.server("a").running && matches!(cluster.world.server("a").following.as_deref(), Some("b" | "c"));
     cluster.until(Duration::from_secs(60), "a follows", follows).await;
 }
@@ -351,7 +351,7 @@ async fn leader_with_hung_data_volume_loses_lock_and_stops() {
 #[tokio::test(start_paused = true)]
 async fn crashed_replica_is_restarted_immediately() {
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
+    let [_a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| server.running = false);
     let took = cluster.until(Duration::from_secs(60), "b runs again", || cluster.world.server("b").running).await;
     assert!(took < Duration::from_secs(1), "{took:?}");
@@ -362,7 +362,7 @@ async fn crashed_replica_is_restarted_immediately() {
 #[tokio::test(start_paused = true)]
 async fn zero_primary_start_timeout_fails_over_immediately() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "primary_start_timeout": 0});
     let document = document.as_object().cloned().expect("an object");
     a.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
@@ -376,7 +376,7 @@ async fn zero_primary_start_timeout_fails_over_immediately() {
 #[tokio::test(start_paused = true)]
 async fn restart_of_former_primary_without_lease_is_refused() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     // The primary crashes while the store is down, so it is not restarted and its lease expires.
     a.plan.set_connection(Connection::Silent);
     cluster.world.change("a", |server| server.running = false);
@@ -390,7 +390,7 @@ async fn restart_of_former_primary_without_lease_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn crashed_primary_is_restarted_immediately() {
     let cluster = Cluster::new();
-    let [_a, _b, _c] = cluster.of_three().await;
+    let [_a, _b, _c] = cluster.three_nodes().await;
     let before = cluster.world.server("a").timeline;
     cluster.world.change("a", |server| server.running = false);
     let took = cluster.until(Duration::from_secs(60), "a is primary again", || cluster.world.writable() == ["a"]).await;
@@ -401,7 +401,7 @@ async fn crashed_primary_is_restarted_immediately() {
 #[tokio::test(start_paused = true)]
 async fn leader_hands_over_on_shutdown() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     a.handle.send(Command::Shutdown).await.expect("the engine runs");
     let took = cluster
         .until(Duration::from_secs(60), "another node leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
@@ -431,7 +431,7 @@ async fn paused_agent_exits_without_touching_server_or_lock() {
 #[tokio::test(start_paused = true)]
 async fn requested_restart_keeps_lock_and_reports_outcome() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     let response = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("the engine runs");
     assert_eq!(response, super::handle::RestartAnswer::Restarted);
     assert_eq!(cluster.world.writable(), ["a"]);
@@ -445,7 +445,7 @@ async fn unmet_restart_conditions_are_reported_before_busy() {
     use super::handle::RestartAnswer;
     use crate::types::restart::RestartRequest;
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
+    let [_a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| server.copy_takes = Duration::from_secs(600));
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     let pending = RestartRequest { restart_pending: true, ..RestartRequest::default() };
@@ -457,7 +457,7 @@ async fn unmet_restart_conditions_are_reported_before_busy() {
 #[tokio::test(start_paused = true)]
 async fn reinitialize_rebuilds_replica_and_refuses_leader() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     assert_eq!(
         a.handle.reinitialize(false, false).await.expect("the engine runs").as_deref(),
         Some("I am the leader, can not reinitialize")
@@ -494,7 +494,7 @@ async fn paused_leader_survives_store_outage_longer_than_lease() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_works_while_store_is_unreachable() {
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
+    let [_a, b, _c] = cluster.three_nodes().await;
     b.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
     b.handle.send(Command::Shutdown).await.expect("the engine runs");

@@ -21,7 +21,7 @@ async fn request_switchover(leader: &Node) {
 #[tokio::test(start_paused = true)]
 async fn work_runs_only_on_primary() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     assert_eq!(a.handle.while_primary(tokio::time::sleep(Duration::from_secs(100))).await, Ok(()));
     assert_eq!(b.handle.while_primary(async { panic!("a standby runs nothing") }).await, Err::<(), _>(NotPrimary));
     request_switchover(&a).await;
@@ -32,7 +32,7 @@ async fn work_runs_only_on_primary() {
 #[tokio::test(start_paused = true)]
 async fn switchover_keeps_lock_until_work_is_dropped() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let resource = Arc::new(());
     let held = Arc::clone(&resource);
     let mut work = Box::pin(a.handle.while_primary(async move {
@@ -52,7 +52,7 @@ async fn switchover_keeps_lock_until_work_is_dropped() {
 #[tokio::test(start_paused = true)]
 async fn unpolled_work_delays_switchover_by_at_most_one_lease() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let mut work = Box::pin(a.handle.while_primary(std::future::pending::<()>()));
     assert!(futures::poll!(&mut work).is_pending());
     request_switchover(&a).await;
@@ -62,7 +62,7 @@ async fn unpolled_work_delays_switchover_by_at_most_one_lease() {
 #[tokio::test(start_paused = true)]
 async fn work_on_partitioned_primary_ends_before_lease_expires() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     a.plan.set_connection(Connection::Silent);
     let lease = a.handle.primary_lease().expect("a is the primary");
     assert_eq!(a.handle.while_primary(std::future::pending::<()>()).await, Err(NotPrimary));
@@ -72,7 +72,7 @@ async fn work_on_partitioned_primary_ends_before_lease_expires() {
 #[tokio::test(start_paused = true)]
 async fn each_leadership_gets_one_increasing_token() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let token = async |node: &Node| node.handle.while_primary_with_token(async |token| token).await.ok();
     assert_eq!(tokio::join!(token(&a), token(&a), token(&b)), (Some(1), Some(1), None));
     // The interim leader takes no token.
@@ -101,7 +101,7 @@ async fn new_cluster_refuses_name_of_running_election() {
 
     // Neither the keys of a former election nor a primary's own token keep a node out.
     leadership.resign().await.expect("released");
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     assert_eq!(a.handle.while_primary_with_token(async |token| token).await.ok(), Some(2));
     cluster.agent(settings("d"), "d").engine.start().await.expect("d joins");
     assert!(election.campaign().await.is_err_and(|error| error.chain().contains("PostgreSQL cluster")));
@@ -110,7 +110,7 @@ async fn new_cluster_refuses_name_of_running_election() {
 #[tokio::test(start_paused = true)]
 async fn tokens_keep_increasing_after_the_store_is_wiped() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     assert_eq!(a.handle.while_primary_with_token(async |token| token).await.ok(), Some(1));
     tokio::time::sleep(Duration::from_secs(11)).await;
     cluster.store.wipe();

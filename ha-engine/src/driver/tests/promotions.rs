@@ -20,7 +20,7 @@ fn crash_node(cluster: &Cluster, node: &Node, name: &str) {
 #[tokio::test(start_paused = true)]
 async fn another_node_leads_after_pre_promote_fails() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| server.pre_promote = PrePromote::Fails);
     // Only `b` can win until `c` catches up.
     cluster.world.change("b", |server| server.lsn = 1100);
@@ -40,7 +40,7 @@ async fn another_node_leads_after_pre_promote_fails() {
 #[tokio::test(start_paused = true)]
 async fn node_that_crashes_in_every_promotion_releases_lock() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     // Only `b` can win until `c` catches up.
     cluster.world.change("b", |server| (server.promotion_crashes, server.lsn) = (true, 1100));
     crash_node(&cluster, &a, "a");
@@ -59,7 +59,7 @@ async fn node_that_crashes_in_every_promotion_releases_lock() {
 #[tokio::test(start_paused = true)]
 async fn hung_pre_promote_is_cancelled_when_lock_is_lost() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     for name in ["b", "c"] {
         cluster.world.change(name, |server| server.pre_promote = PrePromote::Hangs);
     }
@@ -81,7 +81,7 @@ async fn hung_pre_promote_is_cancelled_when_lock_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn slow_promotion_keeps_lock_and_is_requested_once() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     for name in ["b", "c"] {
         cluster.world.change(name, |server| server.promotion_takes = SECOND * 50);
     }
@@ -103,7 +103,7 @@ async fn slow_promotion_keeps_lock_and_is_requested_once() {
 async fn member_with_more_wal_after_slow_pre_promote_takes_over() {
     for (lsn_of_c, winner) in [(1200, "c"), (1100, "b")] {
         let cluster = Cluster::new();
-        let [a, b, _c] = cluster.of_three().await;
+        let [a, b, _c] = cluster.three_nodes().await;
         cluster.world.change("b", |server| (server.pre_promote, server.lsn) = (PrePromote::Takes(SECOND * 15), 1100));
         crash_node(&cluster, &a, "a");
         cluster.until(SECOND * 40, "b has the lock", || is_leader(&b)).await;
@@ -117,7 +117,7 @@ async fn member_with_more_wal_after_slow_pre_promote_takes_over() {
 #[tokio::test(start_paused = true)]
 async fn election_win_is_void_after_lease_expires() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| (server.pre_promote, server.lsn) = (PrePromote::Takes(SECOND * 45), 1100));
     crash_node(&cluster, &a, "a");
     cluster.until(SECOND * 40, "b has the lock", || is_leader(&b)).await;
@@ -139,17 +139,17 @@ async fn election_win_is_void_after_lease_expires() {
 #[tokio::test(start_paused = true)]
 async fn running_promotion_does_not_continue_with_recreated_lock() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| (server.pre_promote, server.lsn) = (PrePromote::Takes(SECOND * 60), 1100));
     crash_node(&cluster, &a, "a");
     cluster.until(SECOND * 40, "b runs its script", || is_leader(&b) && b.handle.snapshot().task.is_some()).await;
-    cluster.world.change("b", |server| server.hangs = true);
+    cluster.world.change("b", |server| server.data_dir_hangs = true);
     cluster.world.change("c", |server| server.lsn = 1100);
     cluster.until(SECOND * 55, "c is promoted", || cluster.world.writable() == ["c"]).await;
 
     c.plan.set_connection(Connection::Silent);
     cluster.store_key("leader", Some(b"b")).await;
-    cluster.world.change("b", |server| server.hangs = false);
+    cluster.world.change("b", |server| server.data_dir_hangs = false);
     let has_released = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what.starts_with("releasing"));
     cluster.until(SECOND * 60, "b has decided", || has_released() || cluster.world.server("b").primary).await;
     assert!(!cluster.world.server("b").primary, "b was promoted on the timeline that c has left");
@@ -158,7 +158,7 @@ async fn running_promotion_does_not_continue_with_recreated_lock() {
 #[tokio::test(start_paused = true)]
 async fn query_blocking_replay_ends_only_after_pre_promote() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("c", |server| server.blocks_replay = true);
     cluster
         .world

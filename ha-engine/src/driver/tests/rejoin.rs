@@ -46,7 +46,7 @@ fn fact<'e>(entry: &'e Entry, name: &str) -> Option<&'e str> {
 #[tokio::test(start_paused = true)]
 async fn reinitialize_keeps_data_if_wal_cannot_be_saved() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     keep_wal(&a).await;
     let before = cluster.world.change("b", |server| {
         server.disk_full = true;
@@ -55,7 +55,7 @@ async fn reinitialize_keeps_data_if_wal_cannot_be_saved() {
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(5), "the journal reports the failure", || !entries(&b, Rule::WalNotKept).is_empty()).await;
     let server = cluster.world.server("b");
-    assert!(server.data && server.kept.is_empty() && server.rebuilt == before, "{server:?}");
+    assert!(server.has_data && server.kept_wal.is_empty() && server.rebuilt == before, "{server:?}");
 
     cluster.until(Duration::from_secs(60), "b runs again", || cluster.world.server("b").running).await;
     cluster.world.change("b", |server| server.disk_full = false);
@@ -66,7 +66,7 @@ async fn reinitialize_keeps_data_if_wal_cannot_be_saved() {
             b.running && b.rebuilt > before
         })
         .await;
-    assert_eq!(cluster.world.server("b").kept, [None], "no divergence point was known, so all WAL was kept");
+    assert_eq!(cluster.world.server("b").kept_wal, [None], "no divergence point was known, so all WAL was kept");
     assert_eq!(entries(&b, Rule::WalGivenUp).len(), 1);
 }
 
@@ -76,7 +76,7 @@ async fn reinitialize_keeps_data_if_wal_cannot_be_saved() {
 #[tokio::test(start_paused = true)]
 async fn failed_rewind_reports_discarded_wal_and_blocks_start() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     keep_wal(&a).await;
     let starts = cluster.world.change("b", |server| {
         server.divergence = Some(diverged());
@@ -84,7 +84,7 @@ async fn failed_rewind_reports_discarded_wal_and_blocks_start() {
         server.starts
     });
     cluster.until(Duration::from_secs(60), "the rewind has failed", || !entries(&b, Rule::RewindFailed).is_empty()).await;
-    assert_eq!(cluster.world.server("b").kept, [Some((Timeline(1), Lsn(900)))]);
+    assert_eq!(cluster.world.server("b").kept_wal, [Some((Timeline(1), Lsn(900)))]);
     let discarded = entries(&b, Rule::WalGivenUp);
     let [discarded] = discarded.as_slice() else { panic!("expected one entry: {discarded:?}") };
     let reported = ["from", "up_to", "bytes", "kept"].map(|name| fact(discarded, name));
@@ -93,7 +93,7 @@ async fn failed_rewind_reports_discarded_wal_and_blocks_start() {
     assert!(matches!(response, RestartAnswer::StaysOut(reason) if reason.contains("until it is reinitialized")), "{response:?}");
     tokio::time::sleep(Duration::from_secs(120)).await;
     let server = cluster.world.server("b");
-    assert!(!server.running && server.starts == starts && server.data, "{server:?}");
+    assert!(!server.running && server.starts == starts && server.has_data, "{server:?}");
     assert_eq!(entries(&b, Rule::RewindFailed).len(), 1, "repeats are merged into one entry");
 
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
@@ -109,7 +109,7 @@ async fn shutdown_waits_limited_time_for_running_rewind() {
     const SECOND: Duration = Duration::from_secs(1);
     for (takes, ends_after, rewound) in [(30, 25..40, true), (600, 55..70, false)] {
         let cluster = Cluster::new();
-        let [_a, b, _c] = cluster.of_three().await;
+        let [_a, b, _c] = cluster.three_nodes().await;
         let before = cluster.world.change("b", |server| {
             (server.divergence, server.rewind_takes, server.running) = (Some(diverged()), SECOND * takes, false);
             server.rebuilt
@@ -129,7 +129,7 @@ async fn shutdown_waits_limited_time_for_running_rewind() {
 #[tokio::test(start_paused = true)]
 async fn forced_reinitialize_cancels_running_clone() {
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
+    let [_a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| server.copy_takes = Duration::from_secs(600));
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(5), "b is being copied", || !cluster.world.server("b").running).await;
@@ -145,7 +145,7 @@ async fn forced_reinitialize_cancels_running_clone() {
 #[tokio::test(start_paused = true)]
 async fn slow_stop_keeps_lock_until_second_shutdown_request() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.stop_takes = Duration::from_secs(600));
     a.handle.send(Command::Shutdown).await.expect("the engine runs");
     for _ in 0..120 {
@@ -163,11 +163,11 @@ async fn slow_stop_keeps_lock_until_second_shutdown_request() {
 #[tokio::test(start_paused = true)]
 async fn agent_with_duplicate_name_refuses_to_start() {
     let cluster = Cluster::new();
-    let [_a, _b, _c] = cluster.of_three().await;
-    cluster.world.change("b", |server| server.has_namesake = true);
+    let [_a, _b, _c] = cluster.three_nodes().await;
+    cluster.world.change("b", |server| server.has_duplicate_agent = true);
     let mut second = cluster.agent(settings("b"), "b").engine;
     assert_eq!(second.start().await, Err("Can't start; there is already a node named 'b' running".to_owned()));
-    cluster.world.change("b", |server| server.has_namesake = false);
+    cluster.world.change("b", |server| server.has_duplicate_agent = false);
     let mut again = cluster.agent(settings("b"), "b").engine;
     assert_eq!(again.start().await, Ok(()), "a member key without a responding agent is no duplicate");
 }
@@ -176,7 +176,7 @@ async fn agent_with_duplicate_name_refuses_to_start() {
 #[tokio::test(start_paused = true)]
 async fn leader_exits_without_releasing_lock_if_stop_fails() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.unstoppable = true);
     a.handle.send(Command::Shutdown).await.expect("the engine runs");
     a.task.await.expect("the engine exits");
@@ -192,7 +192,7 @@ async fn leader_exits_without_releasing_lock_if_stop_fails() {
 #[tokio::test(start_paused = true)]
 async fn divergence_not_confirmed_after_stop_discards_nothing() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let rebuilt = cluster.world.change("b", |server| {
         server.divergence = Some(diverged());
         server.divergence_when_stopped = Some(DivergenceFacts { local_timeline: Timeline(2), ..diverged() });
@@ -236,9 +236,9 @@ async fn refused_rewind_removes_data_only_on_confirmed_divergence() {
 #[tokio::test(start_paused = true)]
 async fn journal_reports_cause_of_failed_clone() {
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
+    let [_a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| {
-        (server.running, server.data, server.copy_fails) = (false, false, Some("password authentication failed"));
+        (server.running, server.has_data, server.copy_fails) = (false, false, Some("password authentication failed"));
     });
     let explained =
         || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.ends_with("failed: password authentication failed"));
@@ -255,8 +255,8 @@ fn failed_clones(cluster: &Cluster) -> u32 {
 /// Starts a cluster in which `b` has lost its data, and has just failed to clone again after an hour of attempts.
 async fn with_failing_clone() -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
-    let nodes = cluster.of_three().await;
-    cluster.world.change("b", |server| (server.running, server.data, server.copy_fails) = (false, false, Some("no space left")));
+    let nodes = cluster.three_nodes().await;
+    cluster.world.change("b", |server| (server.running, server.has_data, server.copy_fails) = (false, false, Some("no space left")));
     tokio::time::sleep(HOUR).await;
     let before = failed_clones(&cluster);
     cluster.until(Duration::from_secs(311), "b keeps retrying", || failed_clones(&cluster) > before).await;
@@ -291,11 +291,11 @@ async fn reinit_new_settings_or_new_leader_reset_clone_backoff() {
 #[tokio::test(start_paused = true)]
 async fn postponed_rewind_backs_off() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     keep_wal(&a).await;
     cluster.world.change("b", |server| (server.divergence, server.running, server.disk_full) = (Some(diverged()), false, true));
     let waits = || entries(&b, Rule::RewindWaits).iter().any(|entry| entry.record.what.ends_with("retrying with backoff"));
     cluster.until(Duration::from_secs(120), "b backs off", waits).await;
     cluster.world.change("b", |server| server.disk_full = false);
-    cluster.until(Duration::from_secs(61), "b retries", || !cluster.world.server("b").kept.is_empty()).await;
+    cluster.until(Duration::from_secs(61), "b retries", || !cluster.world.server("b").kept_wal.is_empty()).await;
 }

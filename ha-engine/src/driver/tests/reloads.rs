@@ -57,12 +57,12 @@ async fn configure(node: &Node, number: i64) {
 #[tokio::test(start_paused = true)]
 async fn leader_keeps_lock_while_applying_settings_blocks() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     let applied = || cluster.world.server("a").applied;
     configure(&a, 1).await;
     cluster.until(Duration::from_secs(5), "the settings are applied", || applied().ends_with(&[1])).await;
 
-    cluster.world.change("a", |server| server.frozen = true);
+    cluster.world.change("a", |server| server.writes_block = true);
     configure(&a, 2).await;
     for _ in 0..90 {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -72,7 +72,7 @@ async fn leader_keeps_lock_while_applying_settings_blocks() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(applied().ends_with(&[1]) && is_leader(&a));
 
-    cluster.world.change("a", |server| server.frozen = false);
+    cluster.world.change("a", |server| server.writes_block = false);
     let took = cluster.until(Duration::from_secs(30), "the newest settings are applied", || applied().ends_with(&[1, 2, 3])).await;
     assert!(took < Duration::from_secs(1), "the end of the previous reload wakes the loop: {took:?}");
 }
@@ -106,7 +106,7 @@ async fn settings_are_retried_until_adopted_server_accepts_them() {
     cluster.until(Duration::from_secs(30), "a leads", || is_leader(&former)).await;
     tokio::time::sleep(Duration::from_secs(11)).await;
     former.task.abort();
-    cluster.world.change("a", |server| server.is_secretive = true);
+    cluster.world.change("a", |server| server.parameters_unreadable = true);
 
     let a = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "a leads again", || is_leader(&a)).await;
@@ -114,7 +114,7 @@ async fn settings_are_retried_until_adopted_server_accepts_them() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     let applied = || cluster.world.server("a").applied;
     assert!(!applied().contains(&7));
-    cluster.world.change("a", |server| server.is_secretive = false);
+    cluster.world.change("a", |server| server.parameters_unreadable = false);
     cluster.until(Duration::from_secs(11), "the settings are applied", || applied().ends_with(&[7])).await;
 }
 
@@ -135,8 +135,8 @@ async fn reload_returns_after_settings_are_applied() {
 #[tokio::test(start_paused = true)]
 async fn standby_with_blocked_disk_stays_member_and_follows_later() {
     let cluster = Cluster::new();
-    let [a, _b, c] = cluster.of_three().await;
-    cluster.world.change("b", |server| (server.frozen, server.lsn) = (true, 900));
+    let [a, _b, c] = cluster.three_nodes().await;
+    cluster.world.change("b", |server| (server.writes_block, server.lsn) = (true, 900));
     a.task.abort();
     cluster.world.change("a", |server| server.running = false);
     cluster.until(Duration::from_secs(60), "c leads", || is_leader(&c)).await;
@@ -145,7 +145,7 @@ async fn standby_with_blocked_disk_stays_member_and_follows_later() {
     assert!(view.member(&"b".into()).is_some(), "the member key would expire if the loop hung");
     let follows_c = || cluster.world.server("b").following.as_deref() == Some("c");
     assert!(!follows_c());
-    cluster.world.change("b", |server| server.frozen = false);
+    cluster.world.change("b", |server| server.writes_block = false);
     cluster.until(Duration::from_secs(30), "b follows c", follows_c).await;
 }
 
@@ -196,8 +196,8 @@ async fn maintenance_mode_survives_reload_with_invalid_timings() {
 #[tokio::test(start_paused = true)]
 async fn restart_waits_for_earlier_settings_changes() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
-    cluster.world.change("a", |server| server.frozen = true);
+    let [a, _b, _c] = cluster.three_nodes().await;
+    cluster.world.change("a", |server| server.writes_block = true);
     for number in [1, 2] {
         configure(&a, number).await;
         tokio::time::sleep(Duration::from_secs(12)).await;
@@ -208,7 +208,7 @@ async fn restart_waits_for_earlier_settings_changes() {
     };
     let thaw = async {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        cluster.world.change("a", |server| server.frozen = false);
+        cluster.world.change("a", |server| server.writes_block = false);
     };
     let (applied, ()) = tokio::join!(restart, thaw);
     assert!(applied.ends_with(&[1, 2]), "{applied:?}");
@@ -241,7 +241,7 @@ async fn rejected_configuration_is_not_reported_as_applied() {
 #[tokio::test(start_paused = true)]
 async fn configuration_is_reported_as_deferred_during_an_operation() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     b.handle.gate.send_modify(|gate| gate.is_wanted = true);
     let revision = store_config(&a, json!({"ttl": 40})).await;
     cluster.until(Duration::from_secs(30), "b reports the deferral", || b.handle.unapplied_config().is_some()).await;
@@ -256,7 +256,7 @@ async fn configuration_is_reported_as_deferred_during_an_operation() {
 #[tokio::test(start_paused = true)]
 async fn member_key_counts_as_published_only_after_its_write() {
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
+    let [_a, b, _c] = cluster.three_nodes().await;
     let is_published_within =
         async |seconds| tokio::time::timeout(Duration::from_secs(seconds), b.handle.publish_member_key()).await.is_ok();
     assert!(is_published_within(1).await);

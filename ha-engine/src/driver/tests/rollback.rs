@@ -8,8 +8,8 @@ use dcs_core::memory::Backup;
 use dcs_core::model::{FailoverRequest, HistoryLine, Lsn, Timeline};
 use serde_json::json;
 
-use super::stops::{ask_for_switchover, owner};
-use super::synchronous::{cluster_in, until_key};
+use super::stops::{lock_owner, request_switchover};
+use super::synchronous::{synchronous_cluster, until_sync_key};
 use super::{Cluster, Node, is_leader};
 use crate::decide::journal::Rule;
 use crate::driver::handle::Command;
@@ -53,13 +53,13 @@ async fn stays_primary(cluster: &Cluster, name: &str, span: Duration) {
 #[tokio::test(start_paused = true)]
 async fn primary_stays_up_when_restored_lock_names_predecessor() {
     for mode in [json!(true), json!("quorum")] {
-        let (cluster, nodes) = cluster_in(mode).await;
+        let (cluster, nodes) = synchronous_cluster(mode).await;
         let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
         cluster.store.restore(&backup);
         let _a = cluster.node("a").await;
         stays_primary(&cluster, "b", SECOND * 60).await;
         let [_, b, c] = &nodes;
-        assert_eq!(owner(c).await.as_deref(), Some("b"));
+        assert_eq!(lock_owner(c).await.as_deref(), Some("b"));
         assert!(has_journal_entry(b, Rule::StoreLost, "restored, wiped or rebuilt"));
         assert!(!c.handle.snapshot().tags.0.contains_key("store_rollback"));
     }
@@ -68,11 +68,11 @@ async fn primary_stays_up_when_restored_lock_names_predecessor() {
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
 async fn primary_survives_wipe_and_later_switchover_works() {
-    let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
+    let (cluster, [a, b, _c]) = synchronous_cluster(json!(true)).await;
     cluster.store.wipe();
     stays_primary(&cluster, "a", SECOND * 35).await;
-    until_key(&cluster, &a, SECOND, "a/0/b").await;
-    ask_for_switchover(&a, Some("b")).await;
+    until_sync_key(&cluster, &a, SECOND, "a/0/b").await;
+    request_switchover(&a, Some("b")).await;
     cluster.until(SECOND * 2, "b leads", || is_leader(&b)).await;
 }
 
@@ -80,7 +80,7 @@ async fn primary_survives_wipe_and_later_switchover_works() {
 #[tokio::test(start_paused = true)]
 async fn failover_after_wipe_waits_for_isolated_primarys_lease() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     a.plan.set_connection(Connection::Silent);
     cluster.world.set_reachable("a", false);
     cluster.store.wipe();
@@ -95,7 +95,7 @@ async fn failover_after_wipe_waits_for_isolated_primarys_lease() {
 #[tokio::test(start_paused = true)]
 async fn restored_lock_does_not_promote_node_on_old_timeline() {
     let cluster = Cluster::new();
-    let nodes = cluster.of_three().await;
+    let nodes = cluster.three_nodes().await;
     let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
     power_off(&cluster, &nodes[1]);
     cluster.store.restore(&backup);
@@ -112,12 +112,12 @@ async fn restored_lock_does_not_promote_node_on_old_timeline() {
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
 async fn restored_sync_key_blocks_election_until_all_members_respond() {
-    let (cluster, [a, b, c]) = cluster_in(json!(true)).await;
+    let (cluster, [a, b, c]) = synchronous_cluster(json!(true)).await;
     let backup = cluster.store.snapshot();
     for name in ["b", "c"] {
         cluster.world.change(name, |server| server.disconnected = true);
     }
-    until_key(&cluster, &a, SECOND * 21, "a/0/").await;
+    until_sync_key(&cluster, &a, SECOND * 21, "a/0/").await;
     cluster.world.change("a", |server| server.lsn = 2000);
     power_off(&cluster, &a);
     cluster.store.restore(&backup);
@@ -134,7 +134,7 @@ async fn restored_sync_key_blocks_election_until_all_members_respond() {
 #[tokio::test(start_paused = true)]
 async fn restored_failover_request_is_ignored_until_repeated() {
     for leader in [None, Some("a".into())] {
-        let (cluster, [a, b, c]) = cluster_in(json!(true)).await;
+        let (cluster, [a, b, c]) = synchronous_cluster(json!(true)).await;
         let request = async |leader| {
             let request = FailoverRequest { leader, candidate: Some("b".into()), scheduled_at: None };
             c.handle.dcs().set_failover(&request, None, Deadline::after(SECOND)).await.expect("written");
@@ -187,7 +187,7 @@ async fn elect_stale_leader(cluster: &Cluster, nodes: &[Node; 3], timeline: u32)
 #[tokio::test(start_paused = true)]
 async fn node_is_not_rewound_to_leader_elected_after_restore() {
     let cluster = Cluster::new();
-    let nodes = cluster.of_three().await;
+    let nodes = cluster.three_nodes().await;
     let _a = elect_stale_leader(&cluster, &nodes, 2).await;
     let rebuilt = cluster.world.server("c").rebuilt;
     let c = cluster.node("c").await;
@@ -208,7 +208,7 @@ async fn node_is_not_rewound_to_leader_elected_after_restore() {
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
 async fn rollback_conflict_survives_restart_without_leader() {
-    let (cluster, nodes) = cluster_in(json!(true)).await;
+    let (cluster, nodes) = synchronous_cluster(json!(true)).await;
     let a = elect_stale_leader(&cluster, &nodes, 4).await;
     cluster.world.change("c", |server| server.lsn = 3000);
     let c = cluster.node("c").await;
@@ -231,7 +231,7 @@ async fn rollback_conflict_survives_restart_without_leader() {
 /// Must hold: SAF9
 #[tokio::test(start_paused = true)]
 async fn manually_promoted_voter_stays_excluded_after_agent_restart() {
-    let (cluster, [a, b, c]) = cluster_in(json!("quorum")).await;
+    let (cluster, [a, b, c]) = synchronous_cluster(json!("quorum")).await;
     let votes = |node: &Node| node.handle.snapshot().sync_applies;
     cluster.until(SECOND * 30, "b votes", || votes(&b)).await;
     cluster.world.change("b", |server| (server.primary, server.timeline, server.disconnected) = (true, 2, true));
@@ -239,7 +239,7 @@ async fn manually_promoted_voter_stays_excluded_after_agent_restart() {
     tokio::time::sleep(SECOND).await;
     [&a, &b, &c].into_iter().for_each(|node| power_off(&cluster, node));
     tokio::time::sleep(SECOND * 31).await;
-    assert_eq!(owner(&c).await, None);
+    assert_eq!(lock_owner(&c).await, None);
 
     let b = cluster.node("b").await;
     cluster

@@ -12,7 +12,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Starts a cluster of three, and waits until the leader has created the logical slot `ls`.
 async fn cluster_with_slot() -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
-    let nodes = cluster.of_three().await;
+    let nodes = cluster.three_nodes().await;
     let slots = json!({"ls": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}});
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "slots": slots});
     let document = document.as_object().cloned().expect("an object");
@@ -39,7 +39,7 @@ async fn logical_slot_is_copied_advanced_and_survives_failover() {
     let copied = |name| cluster.world.server(name).running && position(&cluster, name).is_some();
     cluster.until(WAIT_TIMEOUT, "the replicas have the slot", || copied("b") && copied("c")).await;
     for name in ["a", "b", "c"] {
-        assert!(cluster.world.server(name).feeds_back, "{name} sends hot standby feedback");
+        assert!(cluster.world.server(name).forces_feedback, "{name} sends hot standby feedback");
     }
     for name in ["a", "b", "c"] {
         cluster.world.change(name, |server| server.lsn += 1000);

@@ -6,7 +6,7 @@ use dcs_core::Deadline;
 use dcs_core::model::{ClusterView, Role};
 use serde_json::{Value, json};
 
-use super::stops::ask_for_switchover;
+use super::stops::request_switchover;
 use super::{Cluster, Node};
 use crate::decide::journal::Rule;
 
@@ -41,7 +41,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn conversion_without_archive_hands_over_to_caught_up_member() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     configure(&a, &json!({"host": "elsewhere"})).await;
     let settled = || {
         let leads = [&b, &c].into_iter().filter(|node| role(node) == Role::StandbyLeader).count() == 1;
@@ -62,7 +62,7 @@ async fn conversion_without_archive_hands_over_to_caught_up_member() {
 #[tokio::test(start_paused = true)]
 async fn conversion_with_archive_keeps_lock_and_archives_last_wal() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.archives = true);
     configure(&a, &json!({"restore_command": "fetch %f %p", "host": "elsewhere"})).await;
     cluster.until(WAIT_TIMEOUT, "a is the standby leader", || role(&a) == Role::StandbyLeader && cluster.follows("a", REMOTE)).await;
@@ -83,7 +83,7 @@ async fn conversion_with_archive_keeps_lock_and_archives_last_wal() {
 #[tokio::test(start_paused = true)]
 async fn dead_standby_leader_is_replaced_without_promotion() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.archives = true);
     configure(&a, &json!({"host": "elsewhere"})).await;
     cluster.until(WAIT_TIMEOUT, "a is the standby leader", || role(&a) == Role::StandbyLeader).await;
@@ -105,12 +105,12 @@ async fn dead_standby_leader_is_replaced_without_promotion() {
 #[tokio::test(start_paused = true)]
 async fn standby_leader_hands_over_only_to_caught_up_candidate() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.archives = true);
     configure(&a, &json!({"host": "elsewhere"})).await;
     cluster.until(WAIT_TIMEOUT, "a is the standby leader", || role(&a) == Role::StandbyLeader && cluster.follows("a", REMOTE)).await;
     cluster.world.change("a", |server| (server.lsn, server.disconnected) = (2000, true));
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     let refused = || {
         assert_eq!(role(&a), Role::StandbyLeader);
         a.handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RequestImpossible)
@@ -119,6 +119,6 @@ async fn standby_leader_hands_over_only_to_caught_up_candidate() {
 
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.world.change("b", |server| server.lsn = 2000);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     cluster.until(WAIT_TIMEOUT, "b is the standby leader", || role(&b) == Role::StandbyLeader).await;
 }

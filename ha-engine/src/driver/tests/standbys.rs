@@ -18,16 +18,16 @@ async fn published(reader: &Node, name: &str) -> Member {
 #[tokio::test(start_paused = true)]
 async fn leader_writes_wal_record_as_soon_as_member_is_starting() {
     let cluster = Cluster::new();
-    let [_a, b, _c] = cluster.of_three().await;
-    let before = cluster.world.server("a").records;
+    let [_a, b, _c] = cluster.three_nodes().await;
+    let before = cluster.world.server("a").wal_records;
     b.handle.postgres().set_state(ServerState::Starting);
-    let took = cluster.until(Duration::from_secs(30), "a writes a WAL record", || cluster.world.server("a").records > before).await;
+    let took = cluster.until(Duration::from_secs(30), "a writes a WAL record", || cluster.world.server("a").wal_records > before).await;
     assert!(took < Duration::from_millis(500), "woken by the member key, not by `loop_wait`: {took:?}");
     assert_eq!(published(&b, "b").await.record.state.as_deref(), Some("starting"));
 
     b.handle.postgres().set_state(ServerState::Running);
     tokio::time::sleep(Duration::from_secs(30)).await;
-    let after = cluster.world.server("a").records;
+    let after = cluster.world.server("a").wal_records;
     assert!(after - before <= 2, "no member is waiting: {} records", after - before);
 }
 
@@ -43,7 +43,7 @@ async fn new_standby_starts_only_after_its_slot_exists() {
     let _b = cluster.node("b").await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let waiting = cluster.world.server("b");
-    assert!(waiting.data && !waiting.running, "{waiting:?}");
+    assert!(waiting.has_data && !waiting.running, "{waiting:?}");
     a.plan.set_connection(Connection::Up);
     cluster
         .until(Duration::from_secs(30), "b runs", || {
@@ -58,7 +58,7 @@ async fn new_standby_starts_only_after_its_slot_exists() {
 #[tokio::test(start_paused = true)]
 async fn disconnected_standby_is_woken_when_upstream_returns() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     let nudges = || cluster.world.server("b").nudges;
     let before = nudges();
     cluster.world.change("b", |server| server.disconnected = true);

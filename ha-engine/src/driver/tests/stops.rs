@@ -13,14 +13,14 @@ use crate::settings::{WatchdogMode, WatchdogSettings};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-pub(super) async fn ask_for_switchover(leader: &Node, candidate: Option<&str>) {
+pub(super) async fn request_switchover(leader: &Node, candidate: Option<&str>) {
     let request =
         FailoverRequest { leader: Some(leader.handle.me.clone()), candidate: candidate.map(MemberName::from), scheduled_at: None };
     leader.handle.dcs().set_failover(&request, None, Deadline::after(SECOND * 5)).await.expect("written");
     leader.handle.wake();
 }
 
-pub(super) async fn owner(reader: &Node) -> Option<String> {
+pub(super) async fn lock_owner(reader: &Node) -> Option<String> {
     let view = reader.handle.dcs().load(Deadline::after(SECOND * 5)).await.expect("loaded");
     view.leader_name().map(ToString::to_string)
 }
@@ -29,9 +29,9 @@ pub(super) async fn owner(reader: &Node) -> Option<String> {
 #[tokio::test(start_paused = true)]
 async fn switchover_does_not_wait_for_archiver() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.archiver_takes = SECOND * 600);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     let took = cluster.until(SECOND * 60, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
     assert!(took < SECOND * 2, "{took:?}");
     assert!(cluster.world.server("a").running, "the postmaster of a is still running");
@@ -40,26 +40,26 @@ async fn switchover_does_not_wait_for_archiver() {
 /// Must hold: P7-3, SAF20, case 98
 #[tokio::test(start_paused = true)]
 async fn watchdog_stays_armed_until_last_client_disconnects() {
-    let (cluster, [a, b]) = watched().await;
-    cluster.world.change("a", |server| server.clients_stay = true);
-    ask_for_switchover(&a, Some("b")).await;
+    let (cluster, [a, b]) = cluster_with_watchdogs().await;
+    cluster.world.change("a", |server| server.clients_keep_writing = true);
+    request_switchover(&a, Some("b")).await;
     for _ in 0..60 {
         tokio::time::sleep(SECOND).await;
         let fed = a.watchdog.last_fed().expect("the watchdog was fed");
-        assert!(a.watchdog.deeds().last().is_some_and(|call| call == "fed") && cluster.clock.now() - fed <= SECOND * 11);
+        assert!(a.watchdog.calls().last().is_some_and(|call| call == "fed") && cluster.clock.now() - fed <= SECOND * 11);
         assert_eq!(cluster.world.writable(), ["a"]);
     }
-    cluster.world.change("a", |server| server.clients_stay = false);
+    cluster.world.change("a", |server| server.clients_keep_writing = false);
     cluster.until(SECOND * 5, "b leads", || is_leader(&b)).await;
-    assert_eq!(a.watchdog.deeds().last().map(String::as_str), Some("closed"));
+    assert_eq!(a.watchdog.calls().last().map(String::as_str), Some("closed"));
 }
 
 /// Must hold: X1, case 105
 #[tokio::test(start_paused = true)]
 async fn partitioned_primary_disconnects_clients_before_lock_expires() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
-    cluster.world.change("a", |server| server.clients_stay = true);
+    let [a, _b, _c] = cluster.three_nodes().await;
+    cluster.world.change("a", |server| server.clients_keep_writing = true);
     a.plan.set_connection(Connection::Silent);
     let lease = a.handle.snapshot().lease.expect("a leader has a lease");
     cluster.until(SECOND * 40, "a accepts no writes", || cluster.world.writable().is_empty()).await;
@@ -69,18 +69,18 @@ async fn partitioned_primary_disconnects_clients_before_lock_expires() {
 /// Must hold: X19, SAF20, case 107
 #[tokio::test(start_paused = true)]
 async fn failed_stop_keeps_lock_and_watchdog_and_is_retried() {
-    let (cluster, [a, b]) = watched().await;
+    let (cluster, [a, b]) = cluster_with_watchdogs().await;
     cluster.world.change("a", |server| server.unstoppable = true);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     tokio::time::sleep(SECOND).await;
     let view = b.handle.dcs().load(Deadline::after(SECOND * 5)).await.expect("loaded");
     let published = view.member(&"a".into()).and_then(|member| member.record.state.clone());
     assert_eq!(published.as_deref(), Some("stop failed"));
     for _ in 0..60 {
         tokio::time::sleep(SECOND).await;
-        assert_eq!(owner(&b).await.as_deref(), Some("a"));
+        assert_eq!(lock_owner(&b).await.as_deref(), Some("a"));
         let fed = a.watchdog.last_fed().expect("the watchdog was fed");
-        assert!(a.watchdog.deeds().last().is_some_and(|call| call == "fed") && cluster.clock.now() - fed <= SECOND * 11);
+        assert!(a.watchdog.calls().last().is_some_and(|call| call == "fed") && cluster.clock.now() - fed <= SECOND * 11);
     }
     cluster.world.change("a", |server| server.unstoppable = false);
     cluster.until(SECOND * 11, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
@@ -91,7 +91,7 @@ async fn failed_stop_keeps_lock_and_watchdog_and_is_retried() {
 async fn engine_halts_primary_only_after_failed_shutdown() {
     for fails in [false, true] {
         let cluster = Cluster::new();
-        let [a, _b, _c] = cluster.of_three().await;
+        let [a, _b, _c] = cluster.three_nodes().await;
         cluster.world.change("a", |server| server.unstoppable = fails);
         a.handle.send(crate::driver::handle::Command::Shutdown).await.expect("the engine runs");
         assert_eq!(a.task.await.expect("the engine exits"), Ended::Shutdown);
@@ -100,7 +100,7 @@ async fn engine_halts_primary_only_after_failed_shutdown() {
 }
 
 /// Starts a cluster of the leader `a` and the standby `b`, which both require a watchdog.
-pub(super) async fn watched() -> (Cluster, [Node; 2]) {
+pub(super) async fn cluster_with_watchdogs() -> (Cluster, [Node; 2]) {
     let cluster = Cluster::new();
     let source = |name| settings(name).with_watchdog(WatchdogSettings { mode: WatchdogMode::Required, ..WatchdogSettings::default() });
     let a = cluster.node_with(source("a"), "a").await;
@@ -132,9 +132,9 @@ async fn system_id_mismatch_stops_server_and_agent() {
 #[tokio::test(start_paused = true)]
 async fn leader_drops_lease_before_store_confirms_release() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     a.plan.next(Some(Call::Release), Fault::DropAnswer);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     cluster.until(SECOND * 60, "b has the lease", || is_leader(&b)).await;
     assert_eq!(a.plan.left(), 0, "the release was sent");
     assert!(!is_leader(&a));
@@ -143,7 +143,7 @@ async fn leader_drops_lease_before_store_confirms_release() {
 #[tokio::test(start_paused = true)]
 async fn requested_stop_needs_pause_and_causes_no_failover() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     assert!(matches!(a.handle.stop_postgres().await, Err(crate::StopError::Refused(_))));
     assert_eq!(cluster.world.writable(), ["a"]);
 
@@ -155,6 +155,6 @@ async fn requested_stop_needs_pause_and_causes_no_failover() {
     tokio::time::sleep(SECOND * 60).await;
     assert!(!cluster.world.server("a").running && !cluster.world.server("b").running);
     assert!(cluster.world.writable().is_empty());
-    assert_eq!(owner(&c).await, None);
+    assert_eq!(lock_owner(&c).await, None);
     assert_eq!(a.handle.stop_postgres().await, Ok(()));
 }

@@ -34,7 +34,7 @@ impl Cluster {
 async fn demoted_primary_without_store_starts_without_upstream() {
     for may_be_rewound in [false, true] {
         let cluster = Cluster::new();
-        let [a, _b, _c] = cluster.of_three().await;
+        let [a, _b, _c] = cluster.three_nodes().await;
         let line = HistoryLine { timeline: 1, lsn: Lsn(900), reason: String::new(), timestamp: None, new_leader: None };
         let facts = DivergenceFacts {
             local_timeline: Timeline(1),
@@ -62,7 +62,7 @@ async fn demoted_primary_without_store_starts_without_upstream() {
 #[tokio::test(start_paused = true)]
 async fn leader_recreates_deleted_keys_and_stays_primary() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let view = async || b.handle.dcs().load(soon()).await.expect("loaded");
     let before = view().await;
     a.handle.dcs().delete_cluster(soon()).await.expect("deleted");
@@ -83,7 +83,7 @@ async fn leader_recreates_deleted_keys_and_stays_primary() {
 #[tokio::test(start_paused = true)]
 async fn deleted_or_damaged_config_key_is_restored() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     let document = json!({"ttl": 40, "loop_wait": 10, "retry_timeout": 10, "maximum_lag_on_failover": 77});
     let document = document.as_object().cloned().expect("an object");
     a.handle.dcs().set_config(&document, None, soon()).await.expect("written");

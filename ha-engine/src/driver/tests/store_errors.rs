@@ -24,7 +24,7 @@ const FAULTS: [Fault; 7] = [
 #[tokio::test(start_paused = true)]
 async fn single_store_error_never_stops_primary_with_valid_lease() {
     let cluster = Cluster::new();
-    let [a, ..] = cluster.of_three().await;
+    let [a, ..] = cluster.three_nodes().await;
     let before = cluster.world.server("a");
     for call in CALLS {
         for fault in FAULTS {
@@ -45,7 +45,7 @@ async fn single_store_error_never_stops_primary_with_valid_lease() {
 #[tokio::test(start_paused = true)]
 async fn denied_store_access_stops_primary_only_if_it_persists() {
     let cluster = Cluster::new();
-    let [a, ..] = cluster.of_three().await;
+    let [a, ..] = cluster.three_nodes().await;
     let refuse = || a.plan.always(Some(Fault::Fail(ErrorKind::Denied)));
     let starts = cluster.world.server("a").starts;
     // A wrong password that is corrected quickly.

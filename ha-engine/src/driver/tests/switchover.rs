@@ -6,8 +6,8 @@ use dcs_core::Deadline;
 use dcs_core::model::FailoverRequest;
 use serde_json::json;
 
-use super::stops::{ask_for_switchover, owner, watched};
-use super::synchronous::{cluster_in, configure, view};
+use super::stops::{cluster_with_watchdogs, lock_owner, request_switchover};
+use super::synchronous::{configure, synchronous_cluster, view};
 use super::world::PrePromote;
 use super::{Cluster, Node, is_leader};
 use crate::decide::journal::Rule;
@@ -22,7 +22,7 @@ pub(super) fn refusal(leader: &Node) -> Option<String> {
 /// Starts a switchover in which the primary commits up to 2000 after the candidates have passed the probe.
 async fn switch_over_with_late_commits(cluster: &Cluster, leader: &Node, candidate: Option<&str>) {
     cluster.world.change("a", |server| (server.late_lsn, server.archiver_takes) = (Some(2000), SECOND * 600));
-    ask_for_switchover(leader, candidate).await;
+    request_switchover(leader, candidate).await;
     cluster.until(SECOND * 5, "a accepts no writes", || cluster.world.writable().is_empty()).await;
 }
 
@@ -31,12 +31,12 @@ async fn switch_over_with_late_commits(cluster: &Cluster, leader: &Node, candida
 async fn switchover_to_stalled_candidate_is_refused_without_downtime() {
     for candidate in [Some("b"), None] {
         let cluster = Cluster::new();
-        let [a, _b, _c] = cluster.of_three().await;
+        let [a, _b, _c] = cluster.three_nodes().await;
         let starts = cluster.world.change("a", |server| {
             server.lsn = 2000;
             server.starts
         });
-        ask_for_switchover(&a, candidate).await;
+        request_switchover(&a, candidate).await;
         let refused = || {
             assert_eq!(cluster.world.writable(), ["a"]);
             refusal(&a).is_some()
@@ -53,14 +53,14 @@ async fn switchover_to_stalled_candidate_is_refused_without_downtime() {
 #[tokio::test(start_paused = true)]
 async fn switchover_waits_until_candidate_has_all_wal() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     switch_over_with_late_commits(&cluster, &a, Some("b")).await;
     cluster.world.change("c", |server| server.lsn = 2000);
     // `b` has only the beginning of the last record.
     cluster.world.change("b", |server| server.lsn = 1990);
     for _ in 0..10 {
         tokio::time::sleep(SECOND).await;
-        assert_eq!(owner(&c).await.as_deref(), Some("a"), "b lacks the end of the WAL");
+        assert_eq!(lock_owner(&c).await.as_deref(), Some("a"), "b lacks the end of the WAL");
     }
     cluster.world.change("b", |server| server.lsn = 2000);
     let took = cluster.until(SECOND * 5, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
@@ -72,7 +72,7 @@ async fn switchover_waits_until_candidate_has_all_wal() {
 async fn primary_resumes_if_no_candidate_gets_shutdown_checkpoint() {
     for (candidate, pause) in [(None, false), (Some("b"), false), (Some("b"), true)] {
         let cluster = Cluster::new();
-        let [a, b, c] = cluster.of_three().await;
+        let [a, b, c] = cluster.three_nodes().await;
         configure(&a, json!({"pause": pause})).await;
         tokio::time::sleep(SECOND * 11).await;
         switch_over_with_late_commits(&cluster, &a, candidate).await;
@@ -90,17 +90,17 @@ async fn primary_resumes_if_no_candidate_gets_shutdown_checkpoint() {
 
 #[tokio::test(start_paused = true)]
 async fn watchdog_is_rearmed_before_primary_resumes() {
-    let (cluster, [a, _b]) = watched().await;
+    let (cluster, [a, _b]) = cluster_with_watchdogs().await;
     switch_over_with_late_commits(&cluster, &a, Some("b")).await;
     cluster.until(SECOND * 15, "a accepts writes again", || cluster.world.writable() == ["a"]).await;
-    assert!(a.watchdog.deeds().last().is_some_and(|call| call != "closed"), "{:?}", a.watchdog.deeds());
+    assert!(a.watchdog.calls().last().is_some_and(|call| call != "closed"), "{:?}", a.watchdog.calls());
 }
 
 /// Must hold: X31
 #[tokio::test(start_paused = true)]
 async fn primary_retakes_lock_if_candidate_dies_and_others_lag() {
     let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
+    let [a, b, c] = cluster.three_nodes().await;
     switch_over_with_late_commits(&cluster, &a, Some("b")).await;
     // The agent of `b` dies, but `b` still responds to polls until the lock is released.
     b.task.abort();
@@ -118,7 +118,7 @@ async fn primary_retakes_lock_if_candidate_dies_and_others_lag() {
 #[tokio::test(start_paused = true)]
 async fn manual_failover_promotes_lagging_candidate() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.lsn = 2000);
     let request = FailoverRequest { candidate: Some("b".into()), ..FailoverRequest::default() };
     a.handle.dcs().set_failover(&request, None, Deadline::after(SECOND)).await.expect("written");
@@ -130,10 +130,10 @@ async fn manual_failover_promotes_lagging_candidate() {
 #[tokio::test(start_paused = true)]
 async fn old_primary_delays_rejoin_unless_commits_need_it() {
     for (mode, strict, yields) in [(json!(true), false, true), (json!(true), true, false), (json!("quorum"), false, false)] {
-        let (cluster, [a, b, _c]) = cluster_in(mode.clone()).await;
+        let (cluster, [a, b, _c]) = synchronous_cluster(mode.clone()).await;
         configure(&a, json!({"synchronous_mode": mode, "synchronous_mode_strict": strict})).await;
         cluster.world.change("b", |server| server.promotion_takes = SECOND * 8);
-        ask_for_switchover(&a, Some("b")).await;
+        request_switchover(&a, Some("b")).await;
         cluster.until(SECOND * 5, "b has the lock, and a has stopped", || is_leader(&b) && !cluster.world.server("a").running).await;
         let took = cluster.until(SECOND * 2, "a follows b", || cluster.world.server("a").following.as_deref() == Some("b")).await;
         assert_eq!(took >= SECOND * 2 / 5, yields, "{mode}, strict {strict}: {took:?}");
@@ -143,9 +143,9 @@ async fn old_primary_delays_rejoin_unless_commits_need_it() {
 #[tokio::test(start_paused = true)]
 async fn panicking_task_fails_without_blocking_engine() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("b", |server| server.pre_promote = PrePromote::Panics);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     let has_failed = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what == "promote: failed: the task panicked");
     cluster.until(SECOND * 5, "the promotion fails", has_failed).await;
     cluster.until(SECOND * 20, "another member leads", || cluster.world.writable().len() == 1 && !is_leader(&b)).await;

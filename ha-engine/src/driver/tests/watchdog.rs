@@ -39,14 +39,14 @@ async fn only_leader_arms_and_feeds_watchdog() {
     let cluster = Cluster::new();
     let leader = cluster.leader_with_watchdog(WatchdogMode::Automatic).await;
     let replica = cluster.node_with_watchdog("b", WatchdogMode::Automatic).await;
-    assert_eq!(leader.watchdog.deeds()[..2], ["opened", "timeout 25"]);
+    assert_eq!(leader.watchdog.calls()[..2], ["opened", "timeout 25"]);
     for _ in 0..60 {
         tokio::time::sleep(SECOND).await;
         let fed = leader.watchdog.last_fed().expect("the watchdog was fed");
         assert!(cluster.clock.now() - fed <= SECOND * 11, "fed {:?} ago", cluster.clock.now() - fed);
     }
     assert!(cluster.world.server("b").running);
-    assert_eq!(replica.watchdog.deeds(), [""; 0]);
+    assert_eq!(replica.watchdog.calls(), [""; 0]);
 }
 
 /// Must hold: P20-2, case 15
@@ -56,11 +56,11 @@ async fn watchdog_timeout_follows_ttl_change_at_next_feed() {
     let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
     for (ttl, timeout) in [(60, "timeout 55"), (20, "timeout 15")] {
         cluster.configure(&leader, json!({"ttl": ttl, "loop_wait": 5, "retry_timeout": 5})).await;
-        let followed = || leader.watchdog.deeds().iter().rev().find(|call| call.starts_with("timeout")).is_some_and(|call| call == timeout);
+        let followed = || leader.watchdog.calls().iter().rev().find(|call| call.starts_with("timeout")).is_some_and(|call| call == timeout);
         cluster.until(SECOND * 12, "the watchdog has the new timeout", followed).await;
         assert!(is_leader(&leader));
     }
-    assert_eq!(leader.watchdog.deeds().iter().filter(|call| *call == "opened").count(), 1, "the device was never reopened");
+    assert_eq!(leader.watchdog.calls().iter().filter(|call| *call == "opened").count(), 1, "the device was never reopened");
 }
 
 /// Must hold: P20-3
@@ -68,7 +68,7 @@ async fn watchdog_timeout_follows_ttl_change_at_next_feed() {
 async fn watchdog_closes_on_pause_and_reopens_on_resume() {
     let cluster = Cluster::new();
     let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
-    let last_call_is = |call: &str| leader.watchdog.deeds().last().is_some_and(|last| last == call);
+    let last_call_is = |call: &str| leader.watchdog.calls().last().is_some_and(|last| last == call);
     let timings = |pause: bool| json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "pause": pause});
     cluster.configure(&leader, timings(true)).await;
     cluster.until(SECOND * 12, "the watchdog is closed", || last_call_is("closed")).await;
@@ -84,7 +84,7 @@ async fn node_without_required_watchdog_never_leads() {
     let cluster = Cluster::new();
     let leader = cluster.leader_with_watchdog(WatchdogMode::Automatic).await;
     let standby = cluster.node_with_watchdog("b", WatchdogMode::Required).await;
-    standby.watchdog.there.store(false, Ordering::Relaxed);
+    standby.watchdog.is_present.store(false, Ordering::Relaxed);
     cluster.until(SECOND * 60, "b follows", || cluster.world.server("b").running).await;
     tokio::time::sleep(SECOND * 11).await;
     assert!(standby.handle.snapshot().watchdog_failed && !leader.handle.snapshot().watchdog_failed);
@@ -94,7 +94,7 @@ async fn node_without_required_watchdog_never_leads() {
         tokio::time::sleep(SECOND).await;
         assert_eq!(cluster.world.writable(), [""; 0]);
     }
-    standby.watchdog.there.store(true, Ordering::Relaxed);
+    standby.watchdog.is_present.store(true, Ordering::Relaxed);
     cluster.until(SECOND * 30, "b leads now", || cluster.world.writable() == ["b"]).await;
 }
 
@@ -103,7 +103,7 @@ async fn missing_watchdog_prevents_leading_only_if_required() {
     for (mode, leads) in [(WatchdogMode::Automatic, true), (WatchdogMode::Required, false)] {
         let cluster = Cluster::new();
         let node = cluster.node_with(settings("a").with_watchdog(WatchdogSettings { mode, ..WatchdogSettings::default() }), "a").await;
-        node.watchdog.there.store(false, Ordering::Relaxed);
+        node.watchdog.is_present.store(false, Ordering::Relaxed);
         tokio::time::sleep(SECOND * 60).await;
         assert_eq!(is_leader(&node), leads, "{mode:?}");
     }
@@ -116,7 +116,7 @@ async fn clean_shutdown_closes_watchdog() {
     let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
     leader.handle.send(Command::Shutdown).await.expect("the engine runs");
     leader.task.await.expect("the engine exits");
-    assert_eq!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"));
+    assert_eq!(leader.watchdog.calls().last().map(String::as_str), Some("closed"));
     assert!(!cluster.world.server("a").running);
 }
 
@@ -130,7 +130,7 @@ async fn system_id_mismatch_stops_server_and_closes_watchdog() {
     leader.handle.wake();
     leader.task.await.expect("the engine exits");
     assert!(!cluster.world.server("a").running);
-    assert_eq!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"));
+    assert_eq!(leader.watchdog.calls().last().map(String::as_str), Some("closed"));
 }
 
 /// Hardening rule X1: only a confirmed renewal feeds the watchdog. The leader closes the device once its server is down.
@@ -141,7 +141,7 @@ async fn partitioned_leader_stops_feeding_then_closes_watchdog() {
     let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
     let lease = leader.handle.snapshot().lease.expect("a leads");
     leader.plan.set_connection(Connection::Silent);
-    cluster.until(SECOND * 40, "a has stepped down", || leader.watchdog.deeds().last().is_some_and(|call| call == "closed")).await;
+    cluster.until(SECOND * 40, "a has stepped down", || leader.watchdog.calls().last().is_some_and(|call| call == "closed")).await;
     assert!(cluster.world.writable().is_empty());
     let fed = leader.watchdog.last_fed().expect("the watchdog was fed");
     assert!(fed + SECOND * 25 <= lease.valid_until(), "the device would have fired before the lock could expire");
@@ -157,7 +157,7 @@ async fn hung_loop_stops_feeding_watchdog() {
     tokio::time::sleep(SECOND * 60).await;
     let fed = leader.watchdog.last_fed().expect("the watchdog was fed");
     assert!(fed + SECOND * 25 <= lease.valid_until());
-    assert_ne!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"), "the device stays open and fires");
+    assert_ne!(leader.watchdog.calls().last().map(String::as_str), Some("closed"), "the device stays open and fires");
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,7 +172,7 @@ async fn new_loop_wait_closes_watchdog_only_if_above_timeout() {
         tokio::time::sleep(SECOND * 11).await;
         cluster.configure(&node, json!({"ttl": 30, "loop_wait": loop_wait, "retry_timeout": 3})).await;
         tokio::time::sleep(SECOND * 14).await;
-        assert_eq!(node.watchdog.deeds().iter().any(|call| call == "closed"), closes, "{mode:?}, {loop_wait}");
+        assert_eq!(node.watchdog.calls().iter().any(|call| call == "closed"), closes, "{mode:?}, {loop_wait}");
         assert_eq!(cluster.world.writable() == ["a"], leads, "{mode:?}, {loop_wait}");
     }
 }
@@ -181,11 +181,11 @@ async fn new_loop_wait_closes_watchdog_only_if_above_timeout() {
 async fn failed_watchdog_is_retried_when_settings_change() {
     let cluster = Cluster::new();
     let node = cluster.node_with_watchdog("a", WatchdogMode::Automatic).await;
-    node.watchdog.there.store(false, Ordering::Relaxed);
+    node.watchdog.is_present.store(false, Ordering::Relaxed);
     cluster.until(SECOND * 30, "a leads", || is_leader(&node)).await;
-    node.watchdog.there.store(true, Ordering::Relaxed);
+    node.watchdog.is_present.store(true, Ordering::Relaxed);
     tokio::time::sleep(SECOND * 60).await;
-    assert_eq!(node.watchdog.deeds(), [""; 0]);
+    assert_eq!(node.watchdog.calls(), [""; 0]);
     cluster.configure(&node, json!({"ttl": 40, "loop_wait": 10, "retry_timeout": 10})).await;
     cluster.until(SECOND * 25, "the watchdog is fed", || node.watchdog.last_fed().is_some()).await;
 }

@@ -13,7 +13,7 @@ use crate::types::server::{DivergenceFacts, ReplicationConnection};
 /// The state of one fake server, and the faults that a test injects.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
-    pub(super) data: bool,
+    pub(super) has_data: bool,
     /// Whether this is a new cluster whose users have not been created yet.
     pub(super) unfinished: bool,
     pub(super) running: bool,
@@ -24,11 +24,11 @@ pub(super) struct Server {
     /// Whether a shutdown is in progress. Clients are already disconnected; only the archiver is still busy.
     pub(super) stopping: bool,
     /// Whether the monitoring query hangs.
-    pub(super) stuck: bool,
+    pub(super) query_hangs: bool,
     /// Whether an agent that adopts the server fails to read its parameters.
-    pub(super) is_secretive: bool,
+    pub(super) parameters_unreadable: bool,
     /// Whether writes to the server's files block.
-    pub(super) frozen: bool,
+    pub(super) writes_block: bool,
     /// The applied settings in order, each identified by its `maximum_lag_on_failover`.
     pub(super) applied: Vec<i64>,
     /// Names of the physical replication slots.
@@ -38,19 +38,19 @@ pub(super) struct Server {
     /// Whether advancing a logical slot fails.
     pub(super) slots_are_broken: bool,
     /// Whether `hot_standby_feedback` is forced on.
-    pub(super) feeds_back: bool,
+    pub(super) forces_feedback: bool,
     /// Number of start attempts.
     pub(super) starts: u32,
     /// Number of WAL records written for waiting standbys.
-    pub(super) records: u32,
+    pub(super) wal_records: u32,
     /// Whether the WAL receiver is disconnected from its upstream.
     pub(super) disconnected: bool,
     /// Number of times the startup process was woken.
     pub(super) nudges: u32,
     /// The current `synchronous_standby_names`.
-    pub(super) names: String,
+    pub(super) synchronous_names: String,
     /// All earlier values of `synchronous_standby_names`.
-    pub(super) former_names: Vec<String>,
+    pub(super) former_synchronous_names: Vec<String>,
     /// Whether WAL archiving is on.
     pub(super) archives: bool,
     /// Number of times a shutdown checkpoint was archived.
@@ -68,17 +68,17 @@ pub(super) struct Server {
     /// Time that a clean stop takes to write its shutdown checkpoint.
     pub(super) stop_takes: Duration,
     /// Whether another agent with this member name responds.
-    pub(super) has_namesake: bool,
+    pub(super) has_duplicate_agent: bool,
     /// Whether every attempt to stop the postmaster fails.
     pub(super) unstoppable: bool,
     /// Whether the dead man's switch has called `halt`.
     pub(super) halted: bool,
     /// Whether clients keep writing until they are disconnected. A clean stop waits for them.
-    pub(super) clients_stay: bool,
+    pub(super) clients_keep_writing: bool,
     /// Time for which the archiver delays the postmaster's exit after a clean stop.
     pub(super) archiver_takes: Duration,
     /// Whether inspecting the data directory blocks.
-    pub(super) hangs: bool,
+    pub(super) data_dir_hangs: bool,
     /// The behaviour of the `pre_promote` script.
     pub(super) pre_promote: PrePromote,
     /// Duration of a promotion.
@@ -97,13 +97,13 @@ pub(super) struct Server {
     /// Whether a rewind fails before it changes anything.
     pub(super) rewind_is_refused: bool,
     /// Time that the agent takes to acknowledge a failsafe request.
-    pub(super) hesitates: Duration,
+    pub(super) failsafe_delay: Duration,
     /// Number of immediate stops while the server was a primary.
-    pub(super) aborted: u32,
+    pub(super) immediate_stops: u32,
     /// Whether saving divergent WAL fails for lack of space.
     pub(super) disk_full: bool,
     /// The start position of each saved copy of WAL. `None` means that all WAL was saved.
-    pub(super) kept: Vec<Option<(Timeline, Lsn)>>,
+    pub(super) kept_wal: Vec<Option<(Timeline, Lsn)>>,
     /// Number of times the server was rewound or replaced by a clone.
     pub(super) rebuilt: u32,
     /// Whether the data directory is a clone that has not been claimed yet.
@@ -113,7 +113,7 @@ pub(super) struct Server {
     /// The position that the last commits reach during the next stop.
     pub(super) late_lsn: Option<u64>,
     /// Whether every start fails.
-    pub(super) broken: bool,
+    pub(super) start_fails: bool,
     /// The result of a comparison once the server is stopped, if it differs from `divergence`.
     pub(super) divergence_when_stopped: Option<DivergenceFacts>,
     /// The content of `quorate.store`.

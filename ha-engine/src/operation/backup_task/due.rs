@@ -114,7 +114,7 @@ pub(super) fn start(backups: &mut Backups, member: &str, reason: BackupReason, s
     // The engine clears a gap when PostgreSQL ends the backup, but the tool can still fail after that. So record the reason first.
     let urgent = Facts { backups, schedule: None, subject: &subject, now }.urgent();
     if let Some(urgent) = urgent {
-        backups.owe(urgent, now);
+        backups.mark_due(urgent, now);
     }
     let id = backups.last_id.saturating_add(1);
     backups.last_id = id;

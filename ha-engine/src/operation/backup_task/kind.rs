@@ -12,7 +12,7 @@ const FULL_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24 - 6);
 pub(in crate::operation) fn is_full_due(own: &Branch<'_>, schedule: Option<&Schedule>, now: Timestamp) -> bool {
     // pgBackRest bases a differential backup on the stanza's newest full backup, regardless of its timeline.
     let Some(base) = own.catalogue.backups.iter().rfind(|backup| backup.is_full()) else { return true };
-    if !own.holds(base) {
+    if !own.contains(base) {
         return true;
     }
     // If a differential backup is damaged, the damage may be in the files of its full backup.

@@ -30,7 +30,7 @@ use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal::{self, Rule};
 use crate::settings::value::bool_word;
 use crate::settings::{BackupPolicy, Repository, SyncMode};
-use crate::types::backup::{Backup, BackupReason, Backups, Subject, Taken};
+use crate::types::backup::{Backup, BackupReason, Backups, FinishedBackup, Subject};
 use crate::types::operation::{Phase, Record};
 
 /// The delay after an error from the store or the server.
@@ -83,7 +83,7 @@ impl BackupStatus {
 struct EndedBackup {
     claim: Backup,
     at: Timestamp,
-    outcome: Result<Taken, String>,
+    outcome: Result<FinishedBackup, String>,
 }
 
 impl Operator {
@@ -169,7 +169,7 @@ impl Operator {
             cycles.mark_unchanged();
             // Until its end is recorded, a finished backup would appear to be still needed.
             if unrecorded.is_none() {
-                self.tend_repository(&mut handled).await;
+                self.maintain_repository(&mut handled).await;
             }
             let Some(wait) = log(self.take_due_backup(node, unrecorded).await) else {
                 sleep(RETRY_DELAY).await;
@@ -207,8 +207,10 @@ impl Operator {
         self.report_backup(format!("starting {}", backup.reason), false);
         let outcome = self.run_command(node, &backup, &policy).await.map_err(|error| format!("{error:#}"));
         match &outcome {
-            Ok(Taken { damage: None, .. }) => self.report_backup(format!("{} has succeeded", backup.reason), false),
-            Ok(Taken { damage: Some(damage), .. }) => self.report_backup(format!("{} has ended, and {damage}", backup.reason), true),
+            Ok(FinishedBackup { damage: None, .. }) => self.report_backup(format!("{} has succeeded", backup.reason), false),
+            Ok(FinishedBackup { damage: Some(damage), .. }) => {
+                self.report_backup(format!("{} has ended, and {damage}", backup.reason), true)
+            }
             Err(error) => self.report_backup(format!("{} has failed: {error}", backup.reason), true),
         }
         *unrecorded = Some(EndedBackup { claim: backup, at: self.engine.clock.wall(), outcome });
@@ -285,11 +287,11 @@ impl Operator {
         Ok(claimed)
     }
 
-    async fn run_command(&self, node: &dyn Tool, claim: &Backup, policy: &BackupPolicy) -> Result<Taken> {
+    async fn run_command(&self, node: &dyn Tool, claim: &Backup, policy: &BackupPolicy) -> Result<FinishedBackup> {
         let is_first = self.engine.gate.borrow().record.backups.last_success.is_none();
         let back_up = async {
             match (self.host.settings().backup_command, self.repository()) {
-                (Some(command), _) => node.back_up(&command, is_first).await.map(|()| Taken::default()),
+                (Some(command), _) => node.back_up(&command, is_first).await.map(|()| FinishedBackup::default()),
                 (None, Some((node, repository))) => self.back_up_to(node, &repository, claim, policy).await,
                 (None, None) => Err(anyhow!(NO_COMMAND)),
             }
@@ -339,7 +341,7 @@ impl Operator {
 
     /// Updates the engine's copy of the record, and triggers a cycle.
     fn publish_backups(&self, backups: Backups) {
-        self.tell_engine(|gate| gate.record.backups = backups);
+        self.update_gate(|gate| gate.record.backups = backups);
     }
 
     fn report_backup(&self, message: String, is_failure: bool) {

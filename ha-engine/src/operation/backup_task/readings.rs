@@ -95,7 +95,7 @@ impl Operator {
     }
 
     /// Requests a new read of the repository.
-    pub(super) fn outdate_reading(&self) {
+    pub(super) fn request_reading(&self) {
         self.readings.refresh_requested.notify_one();
     }
 
@@ -110,7 +110,7 @@ impl Operator {
                 if readings.borrow_and_update().as_ref().is_some_and(|reading| reading.basis == basis && is_recent(reading)) {
                     return true;
                 }
-                self.outdate_reading();
+                self.request_reading();
                 let _ = readings.changed().await;
             }
             false
@@ -214,7 +214,10 @@ impl Operator {
         if let (Some(own), Some(position)) = (&own, position) {
             // The WAL of a former primary may not have reached the archive yet.
             let archived_until = if is_handing_over { 0 } else { position.archived_until };
-            report.judge(own, &Primary { archived_until, latest: node.latest_timeline(tool, own).await?, retention: self.retention() });
+            report.add_primary_findings(
+                own,
+                &Primary { archived_until, latest: node.latest_timeline(tool, own).await?, retention: self.retention() },
+            );
             if let Some(newest) = report.newest() {
                 report.lack_of_space = node.lack_of_space(newest.database_bytes).await;
             }

@@ -163,7 +163,7 @@ impl Operator {
         self.suspend(stop).await?;
         node.install_recovered().await?;
         self.disk.adopt(None, work).await?;
-        self.tell_engine(|gate| gate.has_new_data = true);
+        self.update_gate(|gate| gate.has_new_data = true);
         for note in notes.into_iter().chain(changes) {
             let message = format!("recovery from the backup: {note}");
             tracing::info!("{message}");

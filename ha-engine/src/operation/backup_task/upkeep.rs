@@ -13,11 +13,17 @@ use crate::operation::catalogue::expiry::Expiry;
 use crate::operation::local::{Node, PgBackRest};
 use crate::operation::{Loaded, Operator, Refusal};
 use crate::settings::{BackupPolicy, Repository};
-use crate::types::backup::{Backup, BackupReason, Taken};
+use crate::types::backup::{Backup, BackupReason, FinishedBackup};
 
 impl Operator {
     /// Takes the backup that `claim` describes.
-    pub(super) async fn back_up_to(&self, node: &Node, repository: &Repository, claim: &Backup, policy: &BackupPolicy) -> Result<Taken> {
+    pub(super) async fn back_up_to(
+        &self,
+        node: &Node,
+        repository: &Repository,
+        claim: &Backup,
+        policy: &BackupPolicy,
+    ) -> Result<FinishedBackup> {
         let tool = node.pgbackrest(repository).await?;
         let position = node.wal_position().await?;
         let backups = self.engine.gate.borrow().record.backups.clone();
@@ -43,7 +49,7 @@ impl Operator {
     }
 
     /// Expires backups, and acts on the latest reading unless it was already `handled`. Runs between backups, which need pgBackRest's lock.
-    pub(super) async fn tend_repository(&self, handled: &mut Option<Arc<Reading>>) {
+    pub(super) async fn maintain_repository(&self, handled: &mut Option<Arc<Reading>>) {
         let Some((node, repository)) = self.repository() else { return };
         // A restore may be reading a backup that would expire.
         let is_operating = self.active().is_some();
@@ -67,7 +73,7 @@ impl Operator {
         }
         let mark_due = |Loaded { record, .. }: &mut Loaded| {
             if record.backups.last_success.as_ref().map(|last| last.id) == reading.basis.last_success {
-                record.backups.owe(reason, self.engine.clock.wall());
+                record.backups.mark_due(reason, self.engine.clock.wall());
             }
             Ok(())
         };
@@ -83,7 +89,7 @@ impl Operator {
         let Some(Expiry { days, former_days, .. }) = &report.expiry else { return Ok(()) };
         if let Some(longest) = days.max(former_days).filter(|longest| Some(*longest) > *recorded) {
             tool.annotate(newest, annotation::RETENTION, &longest.to_string()).await?;
-            self.outdate_reading();
+            self.request_reading();
         }
         Ok(())
     }
@@ -92,7 +98,7 @@ impl Operator {
     /// permission to delete would cause an endless series of backups.
     async fn expire_and_report(&self, node: &Node, repository: &Repository) -> Result<()> {
         let error = async { self.expire(node, &node.pgbackrest(repository).await?).await }.await.err().map(|error| format!("{error:#}"));
-        self.outdate_reading();
+        self.request_reading();
         if let Some(error) = &error {
             self.report_backup(format!("the expiry has failed: {error}"), true);
         }
@@ -160,7 +166,7 @@ impl Operator {
         let backups = self.deadline().bound("the store", self.write(&self.stop.token(), accept)).await??.record.backups;
         self.readings.is_expiry_due.store(true, Ordering::Relaxed);
         self.publish_backups(backups);
-        self.outdate_reading();
+        self.request_reading();
         self.engine.wake();
         Ok(())
     }

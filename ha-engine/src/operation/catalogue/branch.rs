@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
-use super::{Catalogue, File, Set, System};
+use super::{BackupSet, Catalogue, File, System};
 use crate::postgres::timeline::lineage::Lineage;
 use crate::types::operation::request::RecoveryTarget;
 
@@ -66,32 +66,32 @@ impl<'a> Branch<'a> {
         self.lineage.file(self.system.segments, number)
     }
 
-    pub(in crate::operation) fn holds(&self, backup: &Set) -> bool {
+    pub(in crate::operation) fn contains(&self, backup: &BackupSet) -> bool {
         self.system.numbers.contains(&backup.system) && self.follows(backup.timeline) && self.lineage.contains(backup.timeline, backup.stop)
     }
 
     /// Returns the backups of this history whose own WAL is archived, oldest first.
-    pub(in crate::operation) fn backups(&self) -> impl DoubleEndedIterator<Item = &'a Set> {
-        self.catalogue.backups.iter().filter(move |backup| self.holds(backup) && self.has_wal_of(backup))
+    pub(in crate::operation) fn backups(&self) -> impl DoubleEndedIterator<Item = &'a BackupSet> {
+        self.catalogue.backups.iter().filter(move |backup| self.contains(backup) && self.has_wal_of(backup))
     }
 
     /// Whether the WAL that was written during `backup` is archived. If a later timeline begins in a segment and is not archived yet,
     /// PostgreSQL reads the earlier timeline's copy.
-    pub(super) fn has_wal_of(&self, backup: &Set) -> bool {
+    pub(super) fn has_wal_of(&self, backup: &BackupSet) -> bool {
         let segments = self.system.segments;
         let mut numbers = segments.number(backup.start)..=segments.number(Lsn(backup.stop.0.saturating_sub(1)));
         numbers.all(|number| self.wal.contains_key(&number) || self.system.wal.contains_key(&(backup.timeline, number)))
     }
 
     /// Returns the number of the first segment that is missing when `backup` is replayed.
-    pub(in crate::operation) fn reach(&self, backup: &Set) -> u64 {
+    pub(in crate::operation) fn reach(&self, backup: &BackupSet) -> u64 {
         let first = self.system.segments.number(backup.start);
         let consecutive = self.wal.range(first..).zip(first..).take_while(|((found, _), expected)| *found == expected);
         first + consecutive.count() as u64
     }
 
     /// Returns the first gap after `backup`. Segments before `archived_until` count as missing even if no later segment is archived.
-    pub(in crate::operation) fn gap_after(&self, backup: &Set, archived_until: Option<u64>) -> Option<Range<u64>> {
+    pub(in crate::operation) fn gap_after(&self, backup: &BackupSet, archived_until: Option<u64>) -> Option<Range<u64>> {
         let missing = self.reach(backup);
         let next = self.wal.range(missing..).next().map(|(number, _)| *number);
         // While the archiver is running, a later segment may simply have been archived before an earlier one.
@@ -103,7 +103,7 @@ impl<'a> Branch<'a> {
     }
 
     /// Returns the Unix time at which the last segment that `backup` reaches was archived.
-    pub(super) fn reached_at(&self, backup: &Set) -> i64 {
+    pub(super) fn reached_at(&self, backup: &BackupSet) -> i64 {
         let last = self.reach(backup).checked_sub(1).and_then(|number| self.wal.get(&number));
         last.map_or(backup.stopped_at, |file| file.archived_at.max(backup.stopped_at))
     }
@@ -116,26 +116,26 @@ impl<'a> Branch<'a> {
 
     /// Returns the switch point at which a replay of `backup` must stop, if the archive has only an abandoned timeline's copy of the next
     /// segment. PostgreSQL would otherwise continue on that timeline.
-    pub(in crate::operation) fn turn_after(&self, backup: &Set) -> Option<Lsn> {
+    pub(in crate::operation) fn switch_point_after(&self, backup: &BackupSet) -> Option<Lsn> {
         let next = self.reach(backup);
         let switch = self.lines.iter().find(|line| self.system.segments.number(line.lsn) == next)?;
         self.system.wal.contains_key(&(switch.timeline, next)).then_some(switch.lsn)
     }
 
     /// Returns the backups whose replay gets closest to `target`, best first.
-    pub(in crate::operation) fn candidates(&self, target: Option<&RecoveryTarget>) -> Vec<&'a Set> {
+    pub(in crate::operation) fn candidates(&self, target: Option<&RecoveryTarget>) -> Vec<&'a BackupSet> {
         let second = target.and_then(RecoveryTarget::instant).map(jiff::Timestamp::as_second);
         let position: Option<Lsn> = match target {
             Some(RecoveryTarget::Lsn(text)) => text.parse().ok(),
             _ => None,
         };
         let precedes_target =
-            |backup: &&Set| second.is_none_or(|second| backup.stopped_at <= second) && position.is_none_or(|lsn| backup.stop <= lsn);
+            |backup: &&BackupSet| second.is_none_or(|second| backup.stopped_at <= second) && position.is_none_or(|lsn| backup.stop <= lsn);
         let mut candidates = Vec::from_iter(self.backups().filter(precedes_target));
         let Some(reach) = candidates.last().map(|newest| self.reach(newest)) else { return Vec::new() };
         candidates.retain(|backup| self.reach(backup) == reach);
         // The catalogue's times are whole seconds, so a backup from the target's second may have ended just after the target.
-        let may_be_late = |backup: &Set| Some(backup.stopped_at) == second;
+        let may_be_late = |backup: &BackupSet| Some(backup.stopped_at) == second;
         candidates.sort_by_key(|backup| (backup.is_damaged(), backup.has_page_errors, may_be_late(backup), Reverse(backup.stopped_at)));
         candidates
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::branch::Branch;
-use super::{Catalogue, Set, annotation};
+use super::{BackupSet, Catalogue, annotation};
 
 const DAY: i64 = 24 * 60 * 60;
 
@@ -84,7 +84,8 @@ impl<'a> Branch<'a> {
         let Some(anchor) = restorable.iter().rfind(|backup| backup.stopped_at <= window_start) else { return expiry };
         let Some(base) = self.catalogue.backup(anchor.base()) else { return expiry };
         let backups = &self.catalogue.backups;
-        let is_outdated = |backup: &&Set| backups.iter().all(|other| other.base() != backup.base() || other.stopped_at < base.stopped_at);
+        let is_outdated =
+            |backup: &&BackupSet| backups.iter().all(|other| other.base() != backup.base() || other.stopped_at < base.stopped_at);
         expiry.outdated = backups.iter().filter(is_outdated).map(|backup| backup.label.clone()).collect();
 
         let last_sound = restorable.iter().rfind(|backup| backup.is_sound());
@@ -97,7 +98,7 @@ impl<'a> Branch<'a> {
     }
 
     /// Returns the undamaged backups of this history and of earlier major versions, oldest first.
-    fn restorable(&self) -> Vec<&'a Set> {
+    fn restorable(&self) -> Vec<&'a BackupSet> {
         let mut all = Vec::from_iter(self.backups());
         for system in self.catalogue.systems.iter().filter(|system| system.major < self.system.major) {
             let last = Branch::of(self.catalogue, system, system.timelines().pop().unwrap_or(1));

@@ -46,7 +46,7 @@ pub(crate) struct Catalogue {
     /// The database systems. The last one is the stanza's current system. Empty if the stanza does not exist.
     pub(super) systems: Vec<System>,
     /// The backups, oldest first.
-    pub(super) backups: Vec<Set>,
+    pub(super) backups: Vec<BackupSet>,
     /// Whether the stanza also has backups of a stopped server, which the agent neither restores nor expires.
     pub(super) has_offline_backups: bool,
     /// The Unix time at which the stanza was created or last upgraded.
@@ -82,7 +82,7 @@ pub(super) struct History {
 
 /// One backup, which pgBackRest calls a backup set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Set {
+pub(super) struct BackupSet {
     pub(super) label: String,
     /// `full`, `diff` or `incr`.
     pub(super) kind: String,
@@ -100,7 +100,7 @@ pub(super) struct Set {
     pub(super) annotations: BTreeMap<String, String>,
 }
 
-impl Set {
+impl BackupSet {
     /// Returns the label of the full backup that this backup depends on. For a full backup, that is its own label.
     pub(super) fn base(&self) -> &str {
         self.label.split('_').next().unwrap_or_default()
@@ -128,22 +128,22 @@ impl Catalogue {
         self.systems.iter().find(|system| system.id == id)
     }
 
-    pub(super) fn system_of(&self, backup: &Set) -> Option<&System> {
+    pub(super) fn system_of(&self, backup: &BackupSet) -> Option<&System> {
         self.systems.iter().find(|system| system.numbers.contains(&backup.system))
     }
 
-    pub(super) fn backups_of<'a>(&'a self, system: &'a System) -> impl DoubleEndedIterator<Item = &'a Set> {
+    pub(super) fn backups_of<'a>(&'a self, system: &'a System) -> impl DoubleEndedIterator<Item = &'a BackupSet> {
         self.backups.iter().filter(|backup| system.numbers.contains(&backup.system))
     }
 
-    pub(super) fn backup(&self, label: &str) -> Option<&Set> {
+    pub(super) fn backup(&self, label: &str) -> Option<&BackupSet> {
         self.backups.iter().find(|backup| backup.label == label)
     }
 
     /// Returns the system that the cluster ran at `time`, or the most recent system if `time` is `None`.
     pub(super) fn system_at(&self, time: Option<Timestamp>) -> Result<&System> {
         let Some(first) = self.backups.first() else { bail!("the repository has no backup") };
-        let is_in_time = |backup: &&Set| time.is_none_or(|time| backup.stopped_at <= time.as_second());
+        let is_in_time = |backup: &&BackupSet| time.is_none_or(|time| backup.stopped_at <= time.as_second());
         let Some(system) = self.backups.iter().rfind(is_in_time).and_then(|backup| self.system_of(backup)) else {
             bail!("the target was not reached: the oldest backup ended at {}; choose a later time", utc(first.stopped_at));
         };

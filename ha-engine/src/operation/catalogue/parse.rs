@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use dcs_core::model::Lsn;
 use serde::Deserialize;
 
-use super::{Catalogue, File, History, Set, System, annotation};
+use super::{BackupSet, Catalogue, File, History, System, annotation};
 use crate::postgres::datadir::wal::{Segments, timeline_of};
 use crate::postgres::timeline::history;
 
@@ -175,8 +175,8 @@ fn segment_size(backups: &[&Backup]) -> Segments {
     let annotated = |backup: &&Backup| Segments::of_size(backup.annotation.as_ref()?.get(annotation::SEGMENT_SIZE)?.parse().ok()?);
     let starts = Vec::from_iter(backups.iter().filter_map(|backup| Some((backup.archive.start.as_ref()?, backup.positions()?.0))));
     let fits = |size: &Segments| starts.iter().all(|(name, lsn)| size.parse(name).is_some_and(|(_, number)| number == size.number(*lsn)));
-    let mut sizes = [Segments::USUAL].into_iter().chain((20..=30).filter_map(|power| Segments::of_size(1 << power)));
-    backups.iter().find_map(annotated).or_else(|| sizes.find(fits)).unwrap_or(Segments::USUAL)
+    let mut sizes = [Segments::DEFAULT].into_iter().chain((20..=30).filter_map(|power| Segments::of_size(1 << power)));
+    backups.iter().find_map(annotated).or_else(|| sizes.find(fits)).unwrap_or(Segments::DEFAULT)
 }
 
 impl Backup {
@@ -186,11 +186,11 @@ impl Backup {
     }
 
     /// Returns `None` for the backup of a stopped server, which has no position in the archive.
-    fn into_set(self, segments: Segments) -> Option<Set> {
+    fn into_set(self, segments: Segments) -> Option<BackupSet> {
         let (timeline, first) = segments.parse(self.archive.start.as_ref()?)?;
         let (_, last) = segments.parse(self.archive.stop.as_ref()?)?;
         let (start, stop) = self.positions().unwrap_or((segments.start(first), segments.start(last + 1)));
-        Some(Set {
+        Some(BackupSet {
             label: self.label,
             kind: self.kind,
             system: self.database.id,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::branch::Branch;
 use super::expiry::{Expiry, Retention};
 use super::rivals::Ambiguous;
-use super::{Catalogue, Set};
+use super::{BackupSet, Catalogue};
 use crate::types::backup::BackupReason;
 
 /// A summary of the repository, as one node has read it.
@@ -111,7 +111,7 @@ impl RepositoryReport {
     }
 
     /// Adds the findings that need the state of the `primary` on the `own` branch: gaps, timeline conflicts and the expiry.
-    pub(in crate::operation) fn judge(&mut self, own: &Branch<'_>, primary: &Primary) {
+    pub(in crate::operation) fn add_primary_findings(&mut self, own: &Branch<'_>, primary: &Primary) {
         let gap = own.backups().next_back().and_then(|newest| own.gap_after(newest, Some(primary.archived_until)));
         self.gap = gap.map(|gap| (own.name_of(gap.start), own.name_of(gap.end - 1)));
         self.foreign_timeline = own.system.timelines().pop().filter(|highest| *highest > own.timeline);
@@ -143,9 +143,9 @@ impl RepositoryReport {
 }
 
 impl ListedBackup {
-    fn of(backup: &Set, branch: &Branch<'_>) -> Self {
+    fn of(backup: &BackupSet, branch: &Branch<'_>) -> Self {
         let state = match backup {
-            _ if !branch.holds(backup) => BackupState::OtherTimeline,
+            _ if !branch.contains(backup) => BackupState::OtherTimeline,
             _ if backup.is_damaged() => BackupState::Damaged,
             _ if !branch.has_wal_of(backup) => BackupState::LacksWal,
             _ if backup.has_page_errors => BackupState::PageErrors,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::branch::Branch;
-use super::{Catalogue, Set, System, annotation, utc};
+use super::{BackupSet, Catalogue, System, annotation, utc};
 
 /// The number of segments at the end of a timeline that are searched for a commit.
 const MAX_SEARCHED_SEGMENTS: usize = 16;
@@ -63,7 +63,8 @@ impl Catalogue {
         let highest = self.highest(system);
         let is_conflicting = |timeline: &u32| {
             let Some(left_at) = highest.left_at(*timeline) else { return false };
-            let is_later_backup = |backup: &Set| backup.timeline == *timeline && !highest.holds(backup) && backup.started_at > left_at;
+            let is_later_backup =
+                |backup: &BackupSet| backup.timeline == *timeline && !highest.contains(backup) && backup.started_at > left_at;
             last_commits.get(timeline).is_some_and(|commit| *commit > left_at) || self.backups_of(system).any(is_later_backup)
         };
         let mut conflicting = Vec::from_iter(system.timelines().into_iter().filter(is_conflicting));
@@ -114,7 +115,7 @@ impl Branch<'_> {
 
     /// Whether a backup marks this history as the cluster's own, and none of the other `conflicting` timelines has archived since.
     fn is_confirmed(&self, conflicting: &[u32]) -> bool {
-        let is_confirmation = |backup: &&Set| backup.has(annotation::CURRENT) && backup.timeline == self.timeline;
+        let is_confirmation = |backup: &&BackupSet| backup.has(annotation::CURRENT) && backup.timeline == self.timeline;
         let Some(confirmation) = self.backups().rfind(is_confirmation) else { return false };
         let mut others = conflicting.iter().flat_map(|timeline| self.foreign_segments(*timeline));
         others.all(|(_, archived_at)| archived_at <= confirmation.started_at)

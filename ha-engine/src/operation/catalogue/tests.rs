@@ -12,7 +12,7 @@ use crate::postgres::timeline::history;
 use crate::types::operation::request::RecoveryTarget;
 
 const DAY: i64 = 24 * 60 * 60;
-const SEGMENTS: Segments = Segments::USUAL;
+const SEGMENTS: Segments = Segments::DEFAULT;
 
 /// Builds the catalogue of one system.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ impl Fixture {
     /// Adds a backup within one segment. The label of a differential backup starts with its base and an underscore.
     fn backup(mut self, label: &str, timeline: u32, segment: u64, at: i64) -> Self {
         let start = SEGMENTS.start(segment).0;
-        self.0.backups.push(Set {
+        self.0.backups.push(BackupSet {
             label: label.to_owned(),
             kind: if label.contains('_') { "diff" } else { "full" }.to_owned(),
             system: 1,
@@ -56,7 +56,7 @@ impl Fixture {
         self
     }
 
-    fn with(mut self, label: &str, change: impl FnOnce(&mut Set)) -> Self {
+    fn with(mut self, label: &str, change: impl FnOnce(&mut BackupSet)) -> Self {
         change(self.0.backups.iter_mut().find(|backup| backup.label == label).unwrap());
         self
     }
@@ -164,7 +164,7 @@ proptest! {
         fixture.0.backups.iter_mut().zip(has_errors).for_each(|(backup, has_errors)| backup.has_page_errors = has_errors);
         let deleted = fixture.deletions(Some(days), None);
         let start = (30 - i64::from(days)) * DAY;
-        let stays = |backup: &&Set| !deleted.iter().any(|label| label == backup.base());
+        let stays = |backup: &&BackupSet| !deleted.iter().any(|label| label == backup.base());
         let before = fixture.0.backups.iter().rfind(|backup| backup.stopped_at <= start);
         let last_sound = fixture.0.backups.iter().rfind(|backup| backup.is_sound());
         prop_assert!(before.iter().chain(&last_sound).all(stays));

@@ -7,7 +7,7 @@ use anyhow::Result;
 use dcs_core::Deadline;
 
 use super::Node;
-use super::login::{Login, QUERY, text};
+use super::login::{Login, QUERY_TIMEOUT, text};
 use super::output::{abridged, listing};
 use crate::postgres::client::connection::{Connection, SqlError, literal};
 
@@ -50,7 +50,7 @@ impl Node {
         let pass = if target == "1" { "coarse statistics" } else { "statistics" };
         while let Some(table) = pending.pop() {
             self.progress
-                .say(format!("collecting {pass} in {database}: {} of {total} tables done", total.saturating_sub(pending.len() + 1)));
+                .set_text(format!("collecting {pass} in {database}: {} of {total} tables done", total.saturating_sub(pending.len() + 1)));
             let error = match connection.query(&format!("ANALYZE {table}"), Deadline::after(TABLE_TIMEOUT)).await {
                 Ok(_) => continue,
                 Err(SqlError::Refused { code, .. }) if DROPPED.contains(&code.as_str()) && !exists(&mut connection, &table).await? => {
@@ -71,13 +71,15 @@ impl Node {
 
 async fn open(login: &Login, database: &str, target: &str) -> Result<Connection> {
     let mut connection = login.connect(Some(database)).await?;
-    connection.query(&format!("SET synchronous_commit = local; SET default_statistics_target = {target}"), Deadline::after(QUERY)).await?;
+    connection
+        .query(&format!("SET synchronous_commit = local; SET default_statistics_target = {target}"), Deadline::after(QUERY_TIMEOUT))
+        .await?;
     Ok(connection)
 }
 
 /// Returns the quoted names of the tables that match `condition`, oldest first.
 async fn tables(connection: &mut Connection, condition: &str) -> Result<Vec<String>> {
-    let rows = connection.query(&format!("{TABLES} AND {condition} ORDER BY oid"), Deadline::after(QUERY)).await?;
+    let rows = connection.query(&format!("{TABLES} AND {condition} ORDER BY oid"), Deadline::after(QUERY_TIMEOUT)).await?;
     Ok(rows.iter().map(|row| text(row, 0)).collect())
 }
 

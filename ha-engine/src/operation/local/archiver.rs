@@ -13,10 +13,10 @@ use crate::postgres::datadir::wal::{self, Status};
 use crate::stall::Stall;
 
 /// The archiver's stall timeout if the operation depends on the archiver. After a failure, PostgreSQL pauses for a minute.
-pub(super) const NEEDED: Duration = Duration::from_secs(90);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The archiver's stall timeout if the wait only serves to shorten a shutdown.
-pub(super) const OPTIONAL: Duration = Duration::from_secs(10);
+pub(super) const OPTIONAL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -85,10 +85,10 @@ impl Node {
             if let Some(backlog) = Backlog::classify(first, waiting.len(), archived, began.elapsed()) {
                 return Ok(backlog);
             }
-            if archived == 0 && began.elapsed() >= NEEDED {
+            if archived == 0 && began.elapsed() >= STALL_TIMEOUT {
                 return Ok(Backlog::Stalled(waiting.pop_first().unwrap_or_default()));
             }
-            self.progress.say(format!("waiting for the archiver; files left: {}", waiting.len()));
+            self.progress.set_text(format!("waiting for the archiver; files left: {}", waiting.len()));
             sleep(4 * POLL_INTERVAL).await;
             let now = self.ready_files().await?;
             archived += waiting.difference(&now).count();
@@ -116,7 +116,7 @@ impl Node {
             if stall.has_stalled(waiting.len()) {
                 break;
             }
-            self.progress.say(format!("waiting for the archiver; files left: {}", waiting.len()));
+            self.progress.set_text(format!("waiting for the archiver; files left: {}", waiting.len()));
             sleep(POLL_INTERVAL).await;
         }
         Ok(waiting.pop_first())

@@ -13,17 +13,17 @@ use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::installation::Installation;
-use super::login::{Login, QUERY, text};
+use super::login::{Login, QUERY_TIMEOUT, text};
 use super::output::listing;
 use super::progress::Progress;
-use super::scratch::{POLL, Scratch};
+use super::scratch::{POLL_INTERVAL, Scratch};
 use super::tree;
 use crate::cancel::Cancel;
 use crate::operation::{checkpoint, until_cancelled};
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, identifier, literal};
 use crate::postgres::datadir::wal::Segments;
-use crate::postgres::server::last_commit::END_WRITERS;
+use crate::postgres::server::last_commit::TERMINATE_WRITERS;
 use crate::stall::Stall;
 
 /// The first version whose slots `pg_upgrade` keeps.
@@ -62,7 +62,7 @@ pub(super) struct Slot {
 }
 
 pub(super) async fn slots(connection: &mut Connection) -> Result<Vec<Slot>> {
-    let rows = connection.query(SLOTS, Deadline::after(QUERY)).await?;
+    let rows = connection.query(SLOTS, Deadline::after(QUERY_TIMEOUT)).await?;
     let slots = rows.iter().map(|row| Slot {
         name: text(row, 0),
         database: text(row, 1),
@@ -112,7 +112,7 @@ pub(super) async fn catch_up(
             }
             // The checkpoint flushes asynchronous commits.
             let flush = connection.checkpoint(Deadline::after(CHECKPOINT_TIMEOUT));
-            checkpoint::while_progressing(postgres, |text| progress.say(text), flush).await??;
+            checkpoint::while_progressing(postgres, |text| progress.set_text(text), flush).await??;
             await_confirmations(connection, slots, STALL_TIMEOUT_DURING_HOLD, progress).await?;
         }
         Ok(())
@@ -125,9 +125,9 @@ pub(super) async fn catch_up(
 async fn end_writers(connection: &mut Connection) -> Result<bool> {
     let limit = Deadline::after(STALL_TIMEOUT_DURING_HOLD);
     let mut has_found_any = false;
-    while !limit.has_passed() && !connection.query(END_WRITERS, Deadline::after(QUERY)).await?.is_empty() {
+    while !limit.has_passed() && !connection.query(TERMINATE_WRITERS, Deadline::after(QUERY_TIMEOUT)).await?.is_empty() {
         has_found_any = true;
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(has_found_any)
 }
@@ -144,7 +144,7 @@ pub(super) async fn slow_consumers(connection: &mut Connection, mut slots: Vec<S
 }
 
 pub(super) async fn flushed(connection: &mut Connection) -> Result<Lsn> {
-    let rows = connection.query("SELECT pg_current_wal_flush_lsn()", Deadline::after(QUERY)).await?;
+    let rows = connection.query("SELECT pg_current_wal_flush_lsn()", Deadline::after(QUERY_TIMEOUT)).await?;
     rows.first().and_then(|row| row.value(0)).context("the primary reports no WAL position")
 }
 
@@ -165,8 +165,8 @@ async fn await_confirmations(
             return Ok(behind);
         }
         let bytes = behind.iter().map(|slot| goal.saturating_sub(slot.confirmed)).max().unwrap_or_default();
-        progress.say(format!("waiting for the consumers of the logical slots {}: {bytes} bytes left", names(&behind).join(", ")));
-        sleep(POLL).await;
+        progress.set_text(format!("waiting for the consumers of the logical slots {}: {bytes} bytes left", names(&behind).join(", ")));
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -16,7 +16,7 @@ use super::tree;
 use crate::cancel::Cancel;
 use crate::operation::until_cancelled;
 use crate::postgres::datadir::markers::indexes;
-use crate::postgres::{LocalPostgres, blocking, shown};
+use crate::postgres::{LocalPostgres, blocking, path_text};
 
 /// The old data, and the empty cluster of the new version.
 #[derive(Clone, Debug)]
@@ -63,7 +63,7 @@ impl Conversion {
         progress.set(Activity::PgUpgrade(self.new.scratch.directory.clone()));
         let warnings = self.pg_upgrade(cancel).await?;
 
-        progress.say("examining the indexes, and creating any logical slots");
+        progress.set_text("examining the indexes, and creating any logical slots");
         self.new.start_for_upgrade(cancel).await?;
         let (login, versions) = (self.new.login(), (self.old.programs.version, self.new.programs.version));
         let outdated = until_cancelled(cancel, baseline.outdated(&login, versions)).await??;
@@ -84,9 +84,9 @@ impl Conversion {
         let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
         // After a rollback, the archive needs the WAL that the old server writes here. `--retain` keeps the report files.
         let program = (old.client(new.programs.program("pg_upgrade")))
-            .args(["--link", "--retain", &format!("--jobs={jobs}"), "-s", &shown(new.scratch.sockets())])
-            .args(["-b", &shown(&old.programs.directory), "-d", &shown(&old.data), "-o", &old.options(survey.archives)])
-            .args(["-B", &shown(&new.programs.directory), "-D", &shown(&new.data), "-O", &new.options(false)])
+            .args(["--link", "--retain", &format!("--jobs={jobs}"), "-s", &path_text(new.scratch.sockets())])
+            .args(["-b", &path_text(&old.programs.directory), "-d", &path_text(&old.data), "-o", &old.options(survey.archives)])
+            .args(["-B", &path_text(&new.programs.directory), "-D", &path_text(&new.data), "-O", &new.options(false)])
             .args((new.programs.major() >= 15).then_some("--no-sync"));
         // By default, the `pg_ctl` that it runs would time out after a minute of shutdown, regardless of progress.
         let program = scratch::tagged(&directory, program.env("PGCTLTIMEOUT", "86400").in_english());

@@ -9,8 +9,8 @@ use crate::cancel::Cancel;
 use crate::postgres::config::parameters::parse_version_output;
 use crate::postgres::datadir::control_data;
 use crate::postgres::process::runner::Program;
-use crate::postgres::server::write_config::on_path;
-use crate::postgres::{PROGRAM, blocking};
+use crate::postgres::server::write_config::resolve_program;
+use crate::postgres::{PROGRAM_TIMEOUT, blocking};
 use crate::settings::OperationSettings;
 use crate::types::operation::Identity;
 use crate::types::server::ControlData;
@@ -48,7 +48,7 @@ impl Installation {
     }
 
     pub(super) async fn of_any_version(directory: PathBuf) -> Option<Self> {
-        let postgres = blocking(move || std::path::absolute(on_path(directory.join("postgres")))).await.ok()?;
+        let postgres = blocking(move || std::path::absolute(resolve_program(directory.join("postgres")))).await.ok()?;
         let version = version_of(Program::new(&postgres)).await?;
         Some(Self { directory: postgres.parent()?.to_owned(), version })
     }
@@ -69,7 +69,7 @@ impl Installation {
     /// Reads the control file of `data`, with times in UTC.
     pub(super) async fn control(&self, data: &Path) -> Result<ControlData> {
         let program = self.program("pg_controldata").arg(data).in_english().env("TZ", "UTC");
-        let done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await?;
+        let done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await?;
         ensure!(done.success() && !done.stdout.contains("WARNING"), "cannot read the control file of {}: {}", data.display(), done.stderr);
         control_data::parse(&done.stdout).context("pg_controldata has printed no cluster state")
     }
@@ -85,6 +85,6 @@ impl Installation {
 }
 
 async fn version_of(program: Program) -> Option<u32> {
-    let done = program.arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.ok()?;
+    let done = program.arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await.ok()?;
     parse_version_output(&done.stdout)
 }

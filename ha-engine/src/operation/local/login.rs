@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result};
 use dcs_core::Deadline;
 
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, Row, Target};
+use crate::postgres::client::connection::{Connection, NO_TIMEOUT_OPTIONS, Row, Target};
 
 /// The timeout for a query.
-pub(super) const QUERY: Duration = Duration::from_secs(60);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The parameters for connecting to one server as a superuser.
 #[derive(Clone, Debug)]
@@ -25,17 +25,17 @@ impl Login {
     }
 
     pub(super) fn new(target: Target, options: &str) -> Self {
-        Self { target, options: format!("{PATIENT_OPTIONS} {options}") }
+        Self { target, options: format!("{NO_TIMEOUT_OPTIONS} {options}") }
     }
 
     /// Connects to `database`, or to the target's default database for `None`.
     pub(super) async fn connect(&self, database: Option<&str>) -> Result<Connection> {
         let target = Target { dbname: database.unwrap_or(&self.target.dbname).to_owned(), ..self.target.clone() };
-        Ok(Connection::open(&target, "Patroni", &self.options, Deadline::after(QUERY)).await?)
+        Ok(Connection::open(&target, "Patroni", &self.options, Deadline::after(QUERY_TIMEOUT)).await?)
     }
 
     pub(super) async fn query(&self, database: Option<&str>, sql: &str) -> Result<Vec<Row>> {
-        Ok(self.connect(database).await?.query(sql, Deadline::after(QUERY)).await?)
+        Ok(self.connect(database).await?.query(sql, Deadline::after(QUERY_TIMEOUT)).await?)
     }
 
     /// Returns the first column of the result of `sql`.
@@ -49,7 +49,7 @@ impl Login {
     }
 
     /// Runs `sql` in every database, and returns the distinct values of the first column.
-    pub(super) async fn everywhere(&self, sql: &str) -> Result<Vec<String>> {
+    pub(super) async fn names_in_all_databases(&self, sql: &str) -> Result<Vec<String>> {
         let mut found = BTreeSet::new();
         for database in self.databases().await? {
             let rows = self.query(Some(&database), sql).await.with_context(|| format!("the superuser needs access to {database}"))?;

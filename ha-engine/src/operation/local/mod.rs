@@ -67,7 +67,7 @@ pub(crate) struct Node {
     /// The logical slots without a consumer that the last check has listed as losses. An upgrade may lose only these slots.
     expendable_slots: Mutex<Vec<String>>,
     backup_output: Arc<RecentLines>,
-    own_repository: backup_steps::own_repository::Own,
+    own_repository: backup_steps::own_repository::RepositoryState,
     last_recovery: Mutex<Option<backup_steps::source::Attempt>>,
 }
 
@@ -250,7 +250,7 @@ impl Node {
     async fn clear_rehearsal(&self) -> Result<()> {
         let directory = self.places().await.rehearsal;
         if tokio::fs::try_exists(&directory).await.unwrap_or_default() {
-            scratch::sweep(&directory, None).await?;
+            scratch::kill_leftovers(&directory, None).await?;
             blocking(move || tree::remove(&directory)).await?;
         }
         Ok(())
@@ -259,7 +259,7 @@ impl Node {
     /// Opens the stage of operation `id` with an empty work directory. Any earlier attempt must have been undone.
     async fn open_stage(&self, id: u64) -> Result<Places> {
         ensure!(self.ledger().stage.is_none_or(|stage| stage.moves.is_empty()), "an earlier attempt has not been undone");
-        self.tidy().await?;
+        self.clean_up().await?;
         let volumes = self.on_disk(|places| places.check_leftovers().and(Ok(places.volumes()))).await?;
         self.change(|ledger| ledger.stage = Some(Stage { id, volumes, ..Stage::default() })).await?;
         self.on_disk(|places| {
@@ -273,7 +273,7 @@ impl Node {
         self.open_stage(id).await.map(drop)
     }
 
-    pub(crate) async fn former(&self, id: u64) -> PathBuf {
+    pub(crate) async fn former_data_path(&self, id: u64) -> PathBuf {
         self.places().await.former(id)
     }
 
@@ -296,7 +296,7 @@ impl Node {
         self.postgres.stop_archive_worker().await;
         let (stage, places) = (self.stage()?, self.places().await);
         let kept = stage.versions.is_none().then(|| places.former(stage.id));
-        let former = kept.clone().unwrap_or_else(|| places.linked_remains());
+        let former = kept.clone().unwrap_or_else(|| places.old_data());
         let moves = self.on_disk(move |places| places.exchange(&former)).await?;
         self.change_stage(|stage| {
             stage.moves.extend(moves.clone());
@@ -317,7 +317,7 @@ impl Node {
             tracing::warn!("removing the former data before the clone: {error:#}");
             return Ok(self.postgres.remove_data_directory().await?);
         }
-        let former = self.former(id).await;
+        let former = self.former_data_path(id).await;
         self.change(|ledger| ledger.superseded = Some(former)).await?;
         self.set_aside(id).await
     }
@@ -337,15 +337,15 @@ impl Node {
         blocking(move || names.into_iter().filter(|name| directory.join(name).exists()).collect()).await
     }
 
-    pub(crate) async fn sweep(&self) -> Result<()> {
+    pub(crate) async fn kill_leftovers(&self) -> Result<()> {
         let (Some(stage), places) = (self.ledger().stage, self.places().await) else { return Ok(()) };
         // `pg_upgrade` starts a server on the old data.
-        scratch::sweep(&places.work, (!stage.moves.is_empty()).then_some(&*places.data)).await
+        scratch::kill_leftovers(&places.work, (!stage.moves.is_empty()).then_some(&*places.data)).await
     }
 
     pub(crate) async fn undo(&self, system_id: Option<&str>, work: Work<'_>) -> Result<()> {
         let Some(stage) = self.ledger().stage else { return Ok(()) };
-        self.sweep().await?;
+        self.kill_leftovers().await?;
         if !stage.moves.is_empty() {
             self.on_disk(move |places| {
                 // The step may have failed on a full disk, so free some space for the marker first.
@@ -405,9 +405,9 @@ impl Node {
         blocking(unregister).await;
     }
 
-    pub(crate) async fn tidy(&self) -> Result<()> {
+    pub(crate) async fn clean_up(&self) -> Result<()> {
         let Some(stage) = self.ledger().stage else { return Ok(()) };
-        self.sweep().await?;
+        self.kill_leftovers().await?;
         if stage.outcome == Outcome::Committed && !stage.moves.is_empty() {
             let moves = stage.moves.clone();
             blocking(move || swap::apply(&moves)).await?;
@@ -418,7 +418,7 @@ impl Node {
             self.on_disk(move |places| Ok(replayed_tablespaces::remove(places, &staged)?)).await?;
         }
         let data_dir = self.postgres.data_dir();
-        self.on_disk(move |places| places.tidy(&stage).map(|()| volumes::record(&data_dir))).await?;
+        self.on_disk(move |places| places.clean_up(&stage).map(|()| volumes::record(&data_dir))).await?;
         self.change(|ledger| ledger.stage = None).await
     }
 }

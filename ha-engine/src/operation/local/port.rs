@@ -27,8 +27,8 @@ impl Disk for Node {
         self.progress.describe().await
     }
 
-    fn say(&self, text: String) {
-        self.progress.say(text);
+    fn set_progress(&self, text: String) {
+        self.progress.set_text(text);
     }
 
     fn clear_progress(&self) {
@@ -53,11 +53,11 @@ impl Disk for Node {
 
     async fn has_unlogged_tables(&self) -> bool {
         const UNLOGGED: &str = "SELECT relname FROM pg_class WHERE relpersistence = 'u' LIMIT 1";
-        !Login::of(&self.postgres).everywhere(UNLOGGED).await.is_ok_and(|found| found.is_empty())
+        !Login::of(&self.postgres).names_in_all_databases(UNLOGGED).await.is_ok_and(|found| found.is_empty())
     }
 
-    async fn former(&self, id: u64) -> PathBuf {
-        Node::former(self, id).await
+    async fn former_data_path(&self, id: u64) -> PathBuf {
+        Node::former_data_path(self, id).await
     }
 
     async fn assess(&self, request: &Request, members: Option<&[String]>, former_major: Option<u32>, work: Work<'_>) -> Assessment {
@@ -97,7 +97,7 @@ impl Disk for Node {
     async fn await_wal_readers(&self, cancel: &Cancel) -> Result<()> {
         match self.prepared.lock().await.as_ref() {
             Some(prepared) => Node::await_wal_readers(self, prepared, cancel).await,
-            None => self.await_archiver(archiver::OPTIONAL).await.map(drop),
+            None => self.await_archiver(archiver::OPTIONAL_WAIT_TIMEOUT).await.map(drop),
         }
     }
 
@@ -160,8 +160,8 @@ impl Disk for Node {
         Node::run_hook(self, from, to, work).await
     }
 
-    async fn sweep(&self) -> Result<()> {
-        Node::sweep(self).await
+    async fn kill_leftovers(&self) -> Result<()> {
+        Node::kill_leftovers(self).await
     }
 
     async fn undo(&self, system_id: Option<&str>, work: Work<'_>) -> Result<()> {
@@ -204,7 +204,7 @@ impl Disk for Node {
         Node::analyze(self, major).await
     }
 
-    async fn tidy(&self) -> Result<()> {
-        Node::tidy(self).await
+    async fn clean_up(&self) -> Result<()> {
+        Node::clean_up(self).await
     }
 }

@@ -31,7 +31,7 @@ impl Progress {
         *locked(&self.0) = Some(activity);
     }
 
-    pub(super) fn say(&self, text: impl Into<String>) {
+    pub(super) fn set_text(&self, text: impl Into<String>) {
         self.set(Activity::Text(text.into()));
     }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Timeline};
 
-use super::login::{Login, QUERY};
+use super::login::{Login, QUERY_TIMEOUT};
 use super::output::listing;
 use super::recovery::choice::{Choice, Source};
 use super::recovery::{Purpose, Recovery};
@@ -68,7 +68,7 @@ impl Node {
     }
 
     pub(super) async fn position(&self) -> Result<(Timeline, Lsn)> {
-        match self.postgres.ask_monitor(false, Deadline::after(QUERY)).await?.0 {
+        match self.postgres.query_monitor(false, Deadline::after(QUERY_TIMEOUT)).await?.0 {
             Monitor::Primary(primary) => Ok((primary.timeline, primary.lsn)),
             _ => Err(anyhow!("it is not a primary")),
         }
@@ -79,20 +79,20 @@ impl Node {
             // PostgreSQL reaches a target time only when it replays a later commit, so create one. The WAL switch flushes it.
             let mut connection = Login::of(&self.postgres).connect(None).await?;
             for sql in ["SET synchronous_commit = local; SELECT txid_current()", "SELECT pg_switch_wal()"] {
-                connection.query(sql, Deadline::after(QUERY)).await?;
+                connection.query(sql, Deadline::after(QUERY_TIMEOUT)).await?;
             }
         }
         let places = self.open_stage(id).await?;
         let timeline = later.map(|restored| Timeline(restored.former_timeline));
-        let mut recovery = self.recovery_beside(&places, target, timeline, work).await?;
+        let mut recovery = self.prepare_recovery(&places, target, timeline, work).await?;
         recovery.end = later.and_then(|restored| restored.former_end_lsn).map(Lsn);
-        let recovered = while_there_is_room(&places, recovery.run()).await;
+        let recovered = abort_if_disk_fills(&places, recovery.run()).await;
         self.note_damage(recovery.choice().into_iter().flat_map(Choice::damaged_labels));
         let mut notes = [recovered?.notes(), recovery.notes_on_backup()].concat();
         let login = recovery.server.login();
         self.renew_roles(&mut login.connect(None).await?).await?;
         notes.extend(consumers::disable_subscriptions(&login).await?);
-        self.progress.say("writing the recovered data to disk");
+        self.progress.set_text("writing the recovered data to disk");
         recovery.server.stop(work.cancel).await?;
 
         let returning = self.on_disk(dropped_tablespace_paths).await?;
@@ -104,7 +104,7 @@ impl Node {
     }
 
     /// Prepares a recovery of this primary's backup to `target`, on the `former` timeline or else the current one.
-    pub(super) async fn recovery_beside<'a>(
+    pub(super) async fn prepare_recovery<'a>(
         &'a self,
         places: &'a Places,
         target: &'a RecoveryTarget,
@@ -145,7 +145,7 @@ impl Node {
     /// Gives the configured users their current passwords. The verifiers are copied as they are, because `pg_hba.conf` depends on their
     /// method, and PgBouncer's user list depends on their salt.
     async fn renew_roles(&self, connection: &mut Connection) -> Result<()> {
-        let (settings, deadline) = (self.postgres.settings(), Deadline::after(QUERY));
+        let (settings, deadline) = (self.postgres.settings(), Deadline::after(QUERY_TIMEOUT));
         let users = &settings.postgresql.authentication;
         self.postgres.ensure_role(connection, &users.superuser, "SUPERUSER", deadline).await?;
         self.postgres.ensure_replication_roles(connection, deadline).await?;
@@ -235,7 +235,7 @@ pub(super) fn check_space(places: &Places) -> Result<()> {
 }
 
 /// Runs `recovery`, and aborts it before it fills the disk. A backup can exceed the current data, and a full disk would stop the primary.
-pub(super) async fn while_there_is_room<T>(places: &Places, recovery: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn abort_if_disk_fills<T>(places: &Places, recovery: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         recovered = recovery => recovered,
         error = until_nearly_full(places.work.clone()) => Err(error),

@@ -16,13 +16,13 @@ use crate::cancel::Cancel;
 use crate::postgres::process::postmaster::{PidFile, Process, is_of_kind};
 use crate::postgres::process::runner::{Finished, Program};
 use crate::postgres::process::{processes, server_processes};
-use crate::postgres::{PROGRAM, blocking};
+use crate::postgres::{PROGRAM_TIMEOUT, blocking};
 use crate::stall::Stall;
 
 /// The environment variable by which the next agent process finds programs that outlived this one. Its value is the scratch directory.
 const TAG: &str = "QUORATE_SCRATCH";
 
-pub(super) const POLL: Duration = Duration::from_millis(25);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long the fast shutdown of a leftover server may make no progress, and how long the immediate shutdown may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,8 +64,8 @@ impl Scratch {
     }
 
     /// Runs a short program that only prints information, with a timeout.
-    pub(super) async fn ask(&self, name: &str, program: Program) -> Result<Finished> {
-        Deadline::after(PROGRAM).bound("a program", self.run(name, program, &Cancel::never())).await?
+    pub(super) async fn run_with_timeout(&self, name: &str, program: Program) -> Result<Finished> {
+        Deadline::after(PROGRAM_TIMEOUT).bound("a program", self.run(name, program, &Cancel::never())).await?
     }
 }
 
@@ -118,7 +118,7 @@ fn transition_of(data_dir: &Path) -> Option<(i32, Option<u64>)> {
 
 /// Terminates the programs and servers of the scratch `directory`, including those of a killed agent, and the server of `data`. Tries a
 /// fast shutdown first, because an immediate shutdown would empty the unlogged tables in `data`.
-pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
+pub(super) async fn kill_leftovers(directory: &Path, data: Option<&Path>) -> Result<()> {
     let data_dirs: Vec<PathBuf> = [directory.join("new"), directory.join("copy")].into_iter().chain(data.map(Path::to_owned)).collect();
     let mut stall = Stall::new(SHUTDOWN_TIMEOUT);
     let mut immediate: Option<Deadline> = None;
@@ -129,7 +129,7 @@ pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
             let servers: Vec<Process> = data_dirs.iter().filter_map(|data_dir| Process::owner_of(data_dir)).collect();
             let progress: Vec<u64> = servers.iter().filter_map(checkpointed_bytes).collect();
             let found: Vec<Process> = tagged_pids(&directory).filter_map(Process::of).chain(servers).collect();
-            found.iter().for_each(|process| terminate(process, stop));
+            found.iter().for_each(|process| terminate_process(process, stop));
             found.first().map(|first| (first.pid(), progress))
         });
         let Some((pid, progress)) = left.await else { return Ok(()) };
@@ -137,12 +137,12 @@ pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
         if stall.has_stalled(progress) {
             immediate.get_or_insert_with(|| Deadline::after(SHUTDOWN_TIMEOUT));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Sends `stop` to a server process, and `SIGKILL` to any other process. Blocks.
-fn terminate(process: &Process, stop: Signal) {
+fn terminate_process(process: &Process, stop: Signal) {
     // The postmaster stops its checkpointer. A signal from here would cause a read, which would look like progress.
     if is_checkpointer(process.pid()) && stop == Signal::SIGINT {
         return;
@@ -153,7 +153,7 @@ fn terminate(process: &Process, stop: Signal) {
 
 /// Returns the I/O counter of the checkpointer. A private server has few buffers, so it never spends long in `fsync`. Blocks.
 fn checkpointed_bytes(server: &Process) -> Option<u64> {
-    processes::bytes_moved(processes::child_pids(server.pid()).into_iter().find(|pid| is_checkpointer(*pid))?)
+    processes::io_bytes(processes::child_pids(server.pid()).into_iter().find(|pid| is_checkpointer(*pid))?)
 }
 
 fn is_checkpointer(pid: i32) -> bool {

@@ -9,14 +9,14 @@ use anyhow::{Result, bail, ensure};
 use super::installation::Installation;
 use super::login::Login;
 use super::output;
-use super::scratch::{POLL, Scratch};
+use super::scratch::{POLL_INTERVAL, Scratch};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{NEUTRAL_OPTIONS, Target};
 use crate::postgres::config::parameters::{self, Parameters, SyncNames};
 use crate::postgres::config::render;
 use crate::postgres::process::postmaster::{PidFile, Process};
 use crate::postgres::process::runner::Program;
-use crate::postgres::{LocalPostgres, blocking, shown};
+use crate::postgres::{LocalPostgres, blocking, path_text};
 
 /// The port number, which only determines the name of a socket in a private directory.
 const PORT: u16 = 50432;
@@ -92,9 +92,10 @@ impl Server {
 
     /// Returns the value of the setting `name`, or `None` if the files have an error. A start reports such an error more clearly.
     async fn value(&self, name: &str) -> Option<String> {
-        let directory = shown(&self.scratch.directory);
-        let places = [format!("-D{directory}"), format!("--data_directory={directory}"), format!("--config-file={}", shown(&self.conf()))];
-        let done = self.scratch.ask("postgres", self.programs.program("postgres").args(["-C", name]).args(places)).await;
+        let directory = path_text(&self.scratch.directory);
+        let places =
+            [format!("-D{directory}"), format!("--data_directory={directory}"), format!("--config-file={}", path_text(&self.conf()))];
+        let done = self.scratch.run_with_timeout("postgres", self.programs.program("postgres").args(["-C", name]).args(places)).await;
         done.ok().map(|done| done.stdout.trim_end().to_owned())
     }
 
@@ -135,7 +136,7 @@ impl Server {
     }
 
     pub(super) fn login(&self) -> Login {
-        let hosts = vec![shown(self.scratch.sockets())];
+        let hosts = vec![path_text(self.scratch.sockets())];
         let target =
             Target { hosts, port: PORT, user: Some(self.scratch.user.clone()), dbname: "template1".to_owned(), ..Target::default() };
         Login::new(target, &self.session_options())
@@ -150,14 +151,14 @@ impl Server {
     pub(super) async fn start(&self, options: &str, cancel: &Cancel) -> Result<()> {
         let log = self.log();
         let options = format!("{options} -p {PORT} -k '{}'", self.scratch.sockets().display());
-        let start = self.programs.program("pg_ctl").args(["start", "--timeout=86400", "-o", &options, "-D", &shown(&self.data)]);
+        let start = self.programs.program("pg_ctl").args(["start", "--timeout=86400", "-o", &options, "-D", &path_text(&self.data)]);
         let started = self.scratch.run("pg_ctl", start.arg("-l").arg(&log), cancel).await;
         loop {
             ensure!(!cancel.is_cancelled(), "cancelled");
             let data = self.data.clone();
             match blocking(move || Process::owner_of(&data).and_then(|_| PidFile::read(&data))).await {
                 Some(file) if file.status.as_deref() == Some("ready") => return Ok(()),
-                Some(_) if started.is_ok() => tokio::time::sleep(POLL).await,
+                Some(_) if started.is_ok() => tokio::time::sleep(POLL_INTERVAL).await,
                 _ => break,
             }
         }
@@ -174,6 +175,6 @@ impl Server {
 }
 
 async fn described_by(programs: &Installation, scratch: &Scratch) -> Result<BTreeSet<String>> {
-    let done = scratch.ask("postgres", programs.program("postgres").arg("--describe-config")).await?;
+    let done = scratch.run_with_timeout("postgres", programs.program("postgres").arg("--describe-config")).await?;
     Ok(parameters::parse_describe_config(&done.stdout))
 }

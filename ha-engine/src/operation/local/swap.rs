@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 
 use super::tree::{self, entries};
-use crate::postgres::datadir::layout::{beside, without_trailing_slash};
+use crate::postgres::datadir::layout::{sibling_path, without_trailing_slash};
 use crate::postgres::datadir::markers::operation::{Move, Outcome, Stage};
 use crate::postgres::datadir::{data_dir, volumes, wal};
 
@@ -41,14 +41,14 @@ impl Places {
             data = without_trailing_slash(&data.with_file_name("").join(target));
         }
         let data = data.parent().and_then(|parent| Some(fs::canonicalize(parent).ok()?.join(data.file_name()?))).unwrap_or(data);
-        Self { work: beside(&data, "operation"), rehearsal: beside(&data, "rehearsal"), data }
+        Self { work: sibling_path(&data, "operation"), rehearsal: sibling_path(&data, "rehearsal"), data }
     }
 
     pub(super) fn new_data(&self) -> PathBuf {
         self.work.join("new")
     }
 
-    pub(super) fn linked_remains(&self) -> PathBuf {
+    pub(super) fn old_data(&self) -> PathBuf {
         self.work.join("old")
     }
 
@@ -67,12 +67,12 @@ impl Places {
 
     /// Returns the directory in which a restore puts the tablespaces that have been dropped since its target.
     pub(super) fn returned_tablespaces(&self) -> PathBuf {
-        beside(&self.data, "tablespaces")
+        sibling_path(&self.data, "tablespaces")
     }
 
     /// Returns the directories with the databases of the old version `major`. Works after any number of an upgrade's renames.
     pub(super) fn old_tables(&self, volumes: &[PathBuf], major: u32) -> Vec<PathBuf> {
-        let data = if self.linked_remains().exists() { self.linked_remains() } else { self.data.clone() };
+        let data = if self.old_data().exists() { self.old_data() } else { self.data.clone() };
         let parents = volumes.iter().flat_map(|volume| [volume.clone(), volume.join(FORMER)]);
         parents.flat_map(|parent| volumes::version_directories(&parent, Some(major * 10_000))).chain([data.join("base")]).collect()
     }
@@ -86,7 +86,7 @@ impl Places {
     /// Returns the path at which the operation `id` keeps the former data.
     pub(super) fn former(&self, id: u64) -> PathBuf {
         let time = jiff::Timestamp::from_second(i64::try_from(id).unwrap_or_default()).unwrap_or_default();
-        beside(&self.data, &time.strftime("former-%Y%m%dT%H%M%SZ").to_string())
+        sibling_path(&self.data, &time.strftime("former-%Y%m%dT%H%M%SZ").to_string())
     }
 
     pub(super) fn volumes(&self) -> Vec<PathBuf> {
@@ -118,7 +118,7 @@ impl Places {
         for entry in entries(&self.data)? {
             let is_mount = entry.symlink_metadata().is_ok_and(|found| found.is_dir() && found.dev() != device);
             ensure!(!is_mount, "{} is a mount point; mount it elsewhere, and link to it", entry.display());
-            let is_foreign_link = tree::is_of_postgresql(&entry) && entry.is_symlink() && tree::name(&entry) != "pg_wal";
+            let is_foreign_link = tree::is_data_entry(&entry) && entry.is_symlink() && tree::name(&entry) != "pg_wal";
             ensure!(!is_foreign_link, "{} is a symbolic link; move its files into the data directory", entry.display());
         }
         for place in entries(&self.data.join("pg_tblspc"))?.into_iter().chain(self.volumes()) {
@@ -130,7 +130,7 @@ impl Places {
 
     /// Fails if there are leftovers of an operation whose marker was lost. They may be the only copy of the data.
     pub(super) fn check_leftovers(&self) -> Result<()> {
-        for path in self.volumes().iter().map(|volume| volume.join(FORMER)).chain([self.linked_remains()]) {
+        for path in self.volumes().iter().map(|volume| volume.join(FORMER)).chain([self.old_data()]) {
             ensure!(!path.exists(), "{} is left from an earlier operation; remove it if you do not need it", path.display());
         }
         Ok(())
@@ -196,19 +196,19 @@ impl Places {
     }
 
     /// Plans the rename that prevents a start on the current data. `pg_upgrade --link` performs the same rename.
-    pub(super) fn disabling(&self) -> Result<Move> {
+    pub(super) fn plan_disable(&self) -> Result<Move> {
         plan_move(&self.data.join("global/pg_control"), self.data.join("global/pg_control.old"))
     }
 
     /// Removes the leftovers of a stage that has no pending renames. Also moves former data off the volumes, because a base backup needs
     /// them to be empty.
-    pub(super) fn tidy(&self, stage: &Stage) -> Result<()> {
+    pub(super) fn clean_up(&self, stage: &Stage) -> Result<()> {
         let is_committed = stage.outcome == Outcome::Committed;
         if let Some(former) = stage.former.as_ref().filter(|_| is_committed) {
             move_off_volumes(former, &stage.volumes)?;
         }
         for volume in &stage.volumes {
-            [volume.join(NEW), beside(&volume.join(NEW), "partial")].iter().try_for_each(|path| tree::remove(path))?;
+            [volume.join(NEW), sibling_path(&volume.join(NEW), "partial")].iter().try_for_each(|path| tree::remove(path))?;
             match stage.versions {
                 Some(_) if is_committed => tree::remove(&volume.join(FORMER))?,
                 Some((_, new)) => {
@@ -222,7 +222,7 @@ impl Places {
                 let _ = fs::remove_dir(volume).and_then(|()| fs::remove_dir(self.returned_tablespaces()));
             }
         }
-        ensure!(is_committed || !self.linked_remains().exists(), "{} still has the old data", self.work.display());
+        ensure!(is_committed || !self.old_data().exists(), "{} still has the old data", self.work.display());
         Ok(tree::remove(&self.work)?)
     }
 }

@@ -46,8 +46,8 @@ fn interrupted_exchange_can_be_reversed_or_completed() {
     write(&places.new_data(), &format!("PG_VERSION global/pg_control pg_wal/{segment} pg_wal/archive_status/y"), "18");
     let new = contents(&places.new_data());
     places.stage_wal().unwrap();
-    let (before, exchange) = (contents(root), places.exchange(&places.linked_remains()).unwrap());
-    let all = [&[places.disabling().unwrap()], &exchange[..]].concat();
+    let (before, exchange) = (contents(root), places.exchange(&places.old_data()).unwrap());
+    let all = [&[places.plan_disable().unwrap()], &exchange[..]].concat();
     for done in 0..=all.len() {
         swap::apply(&all[..done]).unwrap();
         swap::reverse(&all).and_then(|()| swap::reverse(&all)).unwrap();
@@ -207,7 +207,7 @@ fn snapshot_detects_table_writes_and_ignores_catalogs() {
     let volumes = places.volumes();
     Snapshot::take(&places.old_tables(&volumes, 15), ["5/17000".to_owned()].into()).unwrap().save(&places.snapshot()).unwrap();
     let changes = || Snapshot::load(&places.snapshot()).unwrap().unwrap().changes(&places.old_tables(&volumes, 15)).unwrap();
-    let exchange = places.exchange(&places.linked_remains()).unwrap();
+    let exchange = places.exchange(&places.old_data()).unwrap();
     let after_each_rename = |expected: &[&str]| {
         for done in 0..=exchange.len() {
             swap::apply(&exchange[..done]).unwrap();

@@ -13,7 +13,7 @@ use super::output::errors_in;
 use super::{Node, Work, scratch};
 use crate::postgres::preflight::why_unusable;
 use crate::postgres::process::runner::{Finished, Program};
-use crate::postgres::{PROGRAM, blocking, shown};
+use crate::postgres::{PROGRAM_TIMEOUT, blocking, path_text};
 use crate::settings::{CommandLine, ReplicaMethod, repository};
 use crate::types::operation::request::Assessment;
 
@@ -94,12 +94,12 @@ fn pgbackrest_in(commands: &[String], is_program: impl Fn(&str) -> bool) -> BTre
 /// Makes pgBackRest read the control file of `data`. `archive-get` does that first, and then fails to find a repository in the scratch
 /// `directory`. It writes nothing.
 async fn read_control_file(program: &str, data: &Path, directory: &Path, work: Work<'_>) -> Result<Finished> {
-    let missing_path = shown(&directory.join("no-repository"));
+    let missing_path = path_text(&directory.join("no-repository"));
     let trial = Program::new(program)
         .args(["--no-config", "--no-archive-async", "--stanza=quorate-rehearsal", "--repo1-type=posix"])
-        .args([format!("--repo1-path={missing_path}"), format!("--pg1-path={}", shown(data))])
+        .args([format!("--repo1-path={missing_path}"), format!("--pg1-path={}", path_text(data))])
         .args(["archive-get", "000000010000000000000001", &missing_path]);
-    Ok(scratch::tagged(directory, trial).run(work.cancel, Some(Deadline::after(PROGRAM))).await?)
+    Ok(scratch::tagged(directory, trial).run(work.cancel, Some(Deadline::after(PROGRAM_TIMEOUT))).await?)
 }
 
 #[cfg(test)]

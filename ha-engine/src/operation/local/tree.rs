@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 pub(super) use crate::postgres::datadir::layout::remove;
-use crate::postgres::datadir::layout::{beside, sync_directory};
+use crate::postgres::datadir::layout::{sibling_path, sync_directory};
 use crate::postgres::datadir::markers::indexes;
 
 /// The entries of a data directory that PostgreSQL creates and that hold its data.
@@ -24,13 +24,13 @@ pub(super) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-pub(super) fn is_of_postgresql(path: &Path) -> bool {
+pub(super) fn is_data_entry(path: &Path) -> bool {
     DATA_ENTRIES.split(' ').any(|known| known == name(path))
 }
 
 /// Whether this entry of a data directory stays with its data in a cutover.
 pub(super) fn belongs_to_data(path: &Path) -> bool {
-    is_of_postgresql(path) || name(path) == indexes::FILE
+    is_data_entry(path) || name(path) == indexes::FILE
 }
 
 /// Returns the sorted entries of `directory`. A missing directory has none.
@@ -64,7 +64,7 @@ pub(super) fn sync(path: &Path) -> Result<()> {
 
 /// Makes `link` a symbolic link to `target`, atomically.
 pub(super) fn relink(link: &Path, target: &Path) -> Result<()> {
-    let next = beside(link, "next");
+    let next = sibling_path(link, "next");
     remove(&next)?;
     let linked = symlink(target, &next).and_then(|()| fs::rename(&next, link)).and_then(|()| sync_directory(link));
     linked.with_context(|| format!("cannot link {}", link.display()))
@@ -96,7 +96,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 /// Moves a directory, even to another file system. A second call completes an interrupted move.
 pub(super) fn transfer(from: &Path, to: &Path) -> Result<()> {
     if !to.exists() && fs::rename(from, to).is_err() {
-        let partial = beside(to, "partial");
+        let partial = sibling_path(to, "partial");
         remove(&partial)?;
         copy(from, &partial)?;
         sync(&partial)?;

@@ -15,14 +15,14 @@ use super::indexes::Baseline;
 use super::login::Login;
 use super::output::listing;
 use super::progress::Activity;
-use super::scratch::{self, POLL};
+use super::scratch::{self, POLL_INTERVAL};
 use super::tables::{REWRITTEN_CATALOGS, Snapshot};
 use super::{Converted, Node, Work, archiver, bundle, swap, tree};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::Connection;
 use crate::postgres::datadir::wal;
 use crate::postgres::process::runner::Program;
-use crate::postgres::{PROGRAM, locked};
+use crate::postgres::{PROGRAM_TIMEOUT, locked};
 use crate::stall::Stall;
 use crate::types::observation::Monitor;
 use crate::types::operation::{Digest, Identity};
@@ -64,7 +64,7 @@ impl Node {
         let old = self.installed(work).await?;
         let new = self.find(to, work).await?;
         let conversion = Conversion::prepare(&self.postgres, [&old, &new], &places.data, &places.work, work.cancel).await?;
-        let rewritten_catalogs = BTreeSet::from_iter(Login::of(&self.postgres).everywhere(REWRITTEN_CATALOGS).await?);
+        let rewritten_catalogs = BTreeSet::from_iter(Login::of(&self.postgres).names_in_all_databases(REWRITTEN_CATALOGS).await?);
         let baseline = Baseline::of(&self.postgres).await?;
         self.on_disk(|places| tree::sync(&places.work)).await?;
         Ok(Prepared { conversion, rewritten_catalogs, baseline, slots: Vec::new(), last_session: None })
@@ -76,7 +76,7 @@ impl Node {
             tracing::info!("waiting for the archiver, which has {files} files left");
         }
         // Even a short backlog can contain a file that takes a long time, or on which the archiver fails.
-        if let Some(file) = self.await_archiver(archiver::NEEDED).await? {
+        if let Some(file) = self.await_archiver(archiver::STALL_TIMEOUT).await? {
             archiver::Backlog::Stalled(file).into_result()?;
         }
         let mut connection = Login::of(&self.postgres).connect(None).await?;
@@ -101,7 +101,7 @@ impl Node {
         if slots.is_empty() {
             return Ok(slots);
         }
-        let Monitor::Primary(primary) = self.postgres.ask_monitor(false, Deadline::after(PROGRAM)).await?.0 else {
+        let Monitor::Primary(primary) = self.postgres.query_monitor(false, Deadline::after(PROGRAM_TIMEOUT)).await?.0 else {
             bail!("it is no longer the primary");
         };
         let old = &prepared.conversion.old;
@@ -134,7 +134,7 @@ impl Node {
     async fn begin_linking(&self, from: u32, to: u32) -> Result<()> {
         self.postgres.stop_archive_worker().await;
         let (disabling, volumes) =
-            self.on_disk(move |places| places.check_tablespaces(to).and(Ok((places.disabling()?, places.volumes())))).await?;
+            self.on_disk(move |places| places.check_tablespaces(to).and(Ok((places.plan_disable()?, places.volumes())))).await?;
         self.change_stage(|stage| (stage.moves, stage.volumes, stage.versions) = (vec![disabling], volumes, Some((from, to)))).await
     }
 
@@ -151,7 +151,7 @@ impl Node {
         self.begin_linking(from, new.programs.major()).await?;
         let report = prepared.conversion.run(&kept, &prepared.baseline, &self.progress, cancel).await?;
         self.verify_tables().await?;
-        self.progress.say("packing the new files for the standbys");
+        self.progress.set_text("packing the new files for the standbys");
         let pack = |places: &swap::Places| {
             let digest = bundle::pack(&places.data, &places.new_data(), format, &places.bundle())?;
             places.stage_wal().and(Ok(digest))
@@ -198,24 +198,24 @@ impl Node {
             return;
         }
         let mut stall = Stall::new(EARLY_REPLAY_STALL_TIMEOUT);
-        while let Ok((Monitor::Standby(standby), _)) = self.postgres.ask_monitor(false, Deadline::after(PROGRAM)).await {
+        while let Ok((Monitor::Standby(standby), _)) = self.postgres.query_monitor(false, Deadline::after(PROGRAM_TIMEOUT)).await {
             if standby.replayed > checkpoint || standby.replay_paused || stall.has_stalled(standby.replayed) {
                 return;
             }
             self.show_replay(standby.replayed, checkpoint);
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     fn show_replay(&self, replayed: Lsn, goal: Lsn) {
-        self.progress.say(format!("replaying the WAL: {} bytes left", goal.saturating_sub(replayed)));
+        self.progress.set_text(format!("replaying the WAL: {} bytes left", goal.saturating_sub(replayed)));
     }
 
     pub(crate) async fn await_replay(&self, shutdown: &Identity, cancel: &Cancel) {
         let mut reached = (Lsn::ZERO, Lsn::ZERO);
         let mut stall = Deadline::after(RECEIVE_STALL_TIMEOUT);
         while !stall.has_passed() && !cancel.is_cancelled() {
-            if let Ok((Monitor::Standby(standby), _)) = self.postgres.ask_monitor(false, stall).await {
+            if let Ok((Monitor::Standby(standby), _)) = self.postgres.query_monitor(false, stall).await {
                 if standby.replayed.0 > shutdown.checkpoint {
                     return;
                 }
@@ -232,7 +232,7 @@ impl Node {
                     });
                 }
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -254,7 +254,7 @@ impl Node {
         let files = Arc::new(AtomicUsize::new(0));
         self.progress.set(Activity::Linking(Arc::clone(&files)));
         self.on_disk(move |places| {
-            swap::apply(&[places.disabling()?])?;
+            swap::apply(&[places.plan_disable()?])?;
             bundle::unpack(&places.data, &places.new_data(), &format, &places.bundle(), &digest, &files)?;
             tree::remove(&places.bundle())?;
             places.stage_wal()
@@ -271,7 +271,7 @@ impl Node {
         self.run_hook(from, to, work).await?;
         let history = Timeline(2).history_file();
         for command in self.postgres.restore_commands() {
-            let found = self.postgres.fetch_from_archive(&command, &history, work.cancel, PROGRAM).await?;
+            let found = self.postgres.fetch_from_archive(&command, &history, work.cancel, PROGRAM_TIMEOUT).await?;
             ensure!(found.is_none(), "`restore_command` still finds the old {history}; `quorate.upgrade_hook` must switch the archive");
         }
         Ok(())
@@ -283,8 +283,10 @@ impl Node {
             (None, Some(own)) => ("`pgbackrest stanza-upgrade`", self.pgbackrest(own).await?.command(["--no-online", "stanza-upgrade"])),
             (None, None) => return Ok(()),
         };
-        let program =
-            Program::new(&hook.program).args(&hook.arguments).loud().env("PGDATA", std::path::absolute(self.postgres.data_dir())?);
+        let program = Program::new(&hook.program)
+            .args(&hook.arguments)
+            .logging_output()
+            .env("PGDATA", std::path::absolute(self.postgres.data_dir())?);
         let program = program.env("QUORATE_OLD_VERSION", from.to_string()).env("QUORATE_NEW_VERSION", to.to_string());
         let directory = self.places().await.work;
         let run = scratch::run(&directory, name, program, work.cancel);

@@ -42,11 +42,11 @@ impl Node {
         ensure!(to > old.major(), "it runs PostgreSQL {}, and {to} is no later major version", old.major());
         let new = self.find(to, work).await?;
         self.on_disk(move |places| places.check_tablespaces(to)).await?;
-        self.progress.say(format!("trying the configuration with PostgreSQL {to}"));
+        self.progress.set_text(format!("trying the configuration with PostgreSQL {to}"));
         let directory = self.places().await.rehearsal;
         let conversion = Conversion::prepare(&self.postgres, [&old, &new], &directory.join("copy"), &directory, work.cancel).await?;
         let login = Login::of(&self.postgres);
-        let libraries = login.everywhere(LIBRARIES).await?;
+        let libraries = login.names_in_all_databases(LIBRARIES).await?;
         let Server { parameters, data, ignored, .. } = &conversion.new;
         let tried = self.postgres.try_version(new.directory.join("postgres"), parameters, data, &libraries).await;
         tried.map_err(|error| anyhow!("PostgreSQL {to} would fail: {error}; install what is missing, or remove the setting"))?;
@@ -149,7 +149,7 @@ impl Node {
         Counters::of(&Login::of(&self.postgres)).await?.start(copy, conversion.new.programs.major(), cancel).await?;
         self.copy_schema(copy, cancel).await?;
         consumers::create(&copy.login(), upgraded).await?;
-        let catalogs = BTreeSet::from_iter(copy.login().everywhere(super::tables::REWRITTEN_CATALOGS).await?);
+        let catalogs = BTreeSet::from_iter(copy.login().names_in_all_databases(super::tables::REWRITTEN_CATALOGS).await?);
         copy.stop(cancel).await?;
 
         let began = Instant::now();
@@ -185,10 +185,10 @@ impl Node {
     async fn copy_schema(&self, copy: &Server, cancel: &Cancel) -> Result<()> {
         const DUMP: [&str; 5] = ["--binary-upgrade", "--no-tablespaces", "--no-password", "--no-sync", "--lock-wait-timeout=60s"];
         let Server { scratch, programs, .. } = copy;
-        let login = self.postgres.superuser_handover().await;
+        let login = self.postgres.superuser_libpq_connection().await;
         // The dump does not create the current role, which must therefore be the one that `initdb` has created.
-        let dump = |name| login.give_to(programs.program(name).args(DUMP).arg(format!("--role={}", scratch.user)));
-        self.progress.say("copying the roles");
+        let dump = |name| login.apply_to(programs.program(name).args(DUMP).arg(format!("--role={}", scratch.user)));
+        self.progress.set_text("copying the roles");
         let roles = ["--globals-only", "--no-role-passwords", "--file=roles.sql", "--dbname", &login.connstring];
         scratch.run("pg_dumpall", dump("pg_dumpall").args(roles), cancel).await?;
         let load = ["-Xq", "--set=ON_ERROR_STOP=1", "--file=roles.sql", "--output=/dev/null", "template1"];
@@ -196,7 +196,7 @@ impl Node {
 
         let databases = Login::of(&self.postgres).databases().await?;
         for (index, database) in databases.iter().enumerate() {
-            self.progress.say(format!("copying the schema of {database}, database {} of {}", index + 1, databases.len()));
+            self.progress.set_text(format!("copying the schema of {database}, database {} of {}", index + 1, databases.len()));
             let source = format!("{} dbname={}", login.connstring, conninfo::escape(database));
             let schema = dump("pg_dump").args(["--schema-only", "--format=custom", "--compress=0", "--file=schema", "--dbname", &source]);
             let exists = ["template1", "postgres"].contains(&database.as_str());

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use crate::postgres::timeline::history;
 
-    const SEGMENTS: Segments = Segments::USUAL;
+    const SEGMENTS: Segments = Segments::DEFAULT;
 
     /// Returns a listing in which timeline 3 begins in segment 5 and timeline 4 in segment 7. In the arguments, `2:6` is segment 6 of
     /// timeline 2, and `2` is that timeline's history file.

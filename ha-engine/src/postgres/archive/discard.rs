@@ -94,7 +94,7 @@ pub(super) fn recorded(data_dir: &Path) -> Vec<String> {
     names
 }
 
-pub(super) fn forget(data_dir: &Path, names: &[String]) {
+pub(super) fn remove_records(data_dir: &Path, names: &[String]) {
     for name in names {
         // The next cycle tries again.
         let _ = fs::remove_file(record_path(data_dir, name));
@@ -115,7 +115,7 @@ fn write_record(data_dir: &Path, name: &str) -> io::Result<()> {
 
 /// Creates a file that belongs to the server's user, even if root runs the command.
 fn create(data_dir: &Path, path: &Path) -> io::Result<File> {
-    let file = File::create_new(path).map_err(|error| durable::about(path, &error))?;
+    let file = File::create_new(path).map_err(|error| durable::error_with_path(path, &error))?;
     let owner = fs::metadata(data_dir)?;
     if file.metadata()?.uid() != owner.uid() {
         fchown(&file, Some(owner.uid()), Some(owner.gid()))?;

@@ -2,7 +2,7 @@
 
 mod backlog;
 pub mod discard;
-mod offer;
+mod duplicates;
 mod standby;
 mod stopped;
 pub mod transfer;
@@ -15,12 +15,12 @@ use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Timeline};
 
 use self::backlog::Listing;
-use self::offer::{Archive, Archived, is_needed};
+use self::duplicates::{Archive, Archived, is_needed};
 use super::archiver::Archiver;
 use super::datadir::layout::LABEL;
 use super::datadir::wal::{self, Segments, Status, timeline_of};
 use super::monitor::query;
-use super::{LocalPostgres, PROGRAM, blocking};
+use super::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::cancel::Cancel;
 use crate::types::server::OperationFailed;
 use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork};
@@ -57,7 +57,7 @@ fn deferred_files(data_dir: &Path) -> std::io::Result<Vec<String>> {
 impl LocalPostgres {
     pub(super) async fn work_on_archive(&self, work: &ArchiveWork, cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
         let sql = archive_status_sql(self.major().await.unwrap_or_default());
-        let response = self.heartbeat.query(&self.target(), &sql, Deadline::after(PROGRAM)).await;
+        let response = self.heartbeat.query(&self.target(), &sql, Deadline::after(PROGRAM_TIMEOUT)).await;
         let (rows, _) = response.map_err(|error| OperationFailed(error.to_string()))?;
         let Some(row) = rows.first() else { return Ok(None) };
         if row.flag(0) == work.flushed.is_some() {
@@ -86,7 +86,7 @@ impl LocalPostgres {
             // The leader tracks whether it has the discarded segments, so the standby's own records are not needed.
             if work.known.is_some() {
                 let data_dir = self.data_dir();
-                blocking(move || discard::forget(&data_dir, &discard::recorded(&data_dir))).await;
+                blocking(move || discard::remove_records(&data_dir, &discard::recorded(&data_dir))).await;
             }
             report.pending = self.archive_as_standby(&archive, work, row.text(1).filter(|command| !command.is_empty())).await?;
         }
@@ -118,12 +118,12 @@ impl LocalPostgres {
         progress.handed_over = backlog.len() == 0;
         let is_blocking = |listing: &Listing, name: &str| listing.ready.contains(name) && timeline_of(name) < Some(work.timeline.0);
         if work.may_archive {
-            archive.close(&mut progress.gap, &listing).await;
+            archive.shrink_gap(&mut progress.gap, &listing).await;
             if let Some(failed) = failed.filter(|failed| is_blocking(&listing, failed)) {
                 let others = listing.ready.iter().filter(|name| *name != failed && is_blocking(&listing, name)).cloned();
                 archive.unblock(&std::iter::once(failed.to_owned()).chain(others).collect::<Vec<_>>(), own).await;
             }
-            if !progress.handed_over && archive.hand_over(&backlog.files).await {
+            if !progress.handed_over && archive.queue_backlog(&backlog.files).await {
                 progress.handed_over = true;
                 // The archiver works in order, so the last missing segment shows whether the old primary archived more than it published.
                 let (missing, segments) = (&backlog.missing, listing.segments);
@@ -134,7 +134,7 @@ impl LocalPostgres {
             let data_dir = self.data_dir();
             let deferred = blocking(move || deferred_files(&data_dir)).await.map_err(|error| OperationFailed(error.to_string()))?;
             if !deferred.is_empty() {
-                archive.resolve(&deferred).await;
+                archive.resolve_deferred(&deferred).await;
             }
             for number in archive.damaged.drain(..) {
                 extend_gap(&mut progress.gap, listing.segments.start(number)..listing.segments.start(number + 1));
@@ -150,7 +150,7 @@ impl LocalPostgres {
             if is_confirmed || self.has_backup_among(listing.backups_since(gap.end)).await {
                 progress.gap = None;
                 let data_dir = self.data_dir();
-                blocking(move || discarded.iter().for_each(|(_, names)| discard::forget(&data_dir, names))).await;
+                blocking(move || discarded.iter().for_each(|(_, names)| discard::remove_records(&data_dir, names))).await;
             }
         }
         if progress.handed_over {
@@ -168,7 +168,7 @@ impl LocalPostgres {
         blocking(move || {
             let names = discard::recorded(&data_dir);
             let ends = vec![names.first()?.clone(), names.last()?.clone()];
-            discard::forget(&data_dir, names.get(1..names.len() - 1).unwrap_or_default());
+            discard::remove_records(&data_dir, names.get(1..names.len() - 1).unwrap_or_default());
             let (_, first) = segments.parse(&ends[0])?;
             let (_, last) = segments.parse(&ends[1])?;
             Some((segments.start(first)..segments.start(last + 1), ends))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::model::Lsn;
 
-use super::offer::{Archive, Archived, is_needed};
+use super::duplicates::{Archive, Archived, is_needed};
 use crate::cancel::CancelSource;
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::pinned_wal;
@@ -66,7 +66,7 @@ impl LocalPostgres {
             due.extend(self.list_wal(archive.timeline).await?.stale(known.next));
         }
         let mut left = due.len();
-        if !work.may_archive || !self.outlast_archive_commands(due.keys().cloned().collect(), archive.cancel).await {
+        if !work.may_archive || !self.wait_for_archive_commands(due.keys().cloned().collect(), archive.cancel).await {
             return Ok(left);
         }
         for (name, position) in &due {
@@ -96,7 +96,7 @@ impl LocalPostgres {
     /// Runs `archive_command`. Only a task that needs the archive lock interrupts it, because that can leave a truncated archive file.
     async fn push(&self, archive: &Archive<'_>, command: Option<&str>, name: &str) -> bool {
         let Some(command) = command else { return false };
-        let _guard = self.archive_turn.lock().await;
+        let _guard = self.archive_lock.lock().await;
         let source = CancelSource::new();
         let interruption = source.token();
         self.cached().archive_command = source;

@@ -8,12 +8,12 @@ use dcs_core::{Deadline, chain};
 use tokio::sync::MutexGuard;
 
 use crate::cancel::Cancel;
-use crate::postgres::archiver::ONE_FILE;
+use crate::postgres::archiver::PER_FILE_TIMEOUT;
 use crate::postgres::datadir::pinned_wal;
 use crate::postgres::datadir::wal::{self, Status};
 use crate::postgres::process::archive_commands::{substitute, wal_command};
 use crate::postgres::process::server_processes;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
@@ -31,8 +31,8 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         let ready = blocking(move || ready_segments(&data_dir)).await;
         let ready = ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default();
-        let _guard = self.take_archive_turn().await;
-        if !self.outlast_archive_commands(ready.clone(), cancel).await {
+        let _guard = self.acquire_archive_lock().await;
+        if !self.wait_for_archive_commands(ready.clone(), cancel).await {
             return;
         }
         for segment in ready {
@@ -56,7 +56,7 @@ impl LocalPostgres {
     pub(crate) async fn archive_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
         let failed = |reason: &str| OperationFailed(reason.to_owned());
         let command = self.archive_command().await.ok_or_else(|| failed("there is no archive_command"))?;
-        let data = self.read_control_data(Deadline::after(PROGRAM)).await?;
+        let data = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await?;
         let file = data.lines.iter().find(|(label, _)| label == "Latest checkpoint's REDO WAL file").map(|(_, value)| value.as_str());
         let segment = file.filter(|name| is_segment(name)).ok_or_else(|| failed("pg_controldata shows no REDO WAL file"))?;
         self.archive_segment(&command, segment, cancel).await
@@ -72,13 +72,13 @@ impl LocalPostgres {
     }
 
     /// Acquires the archive lock. An `archive_command` that the agent runs on a standby is cancelled, and gets [`CANCEL_GRACE`] to finish.
-    pub(crate) async fn take_archive_turn(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn acquire_archive_lock(&self) -> MutexGuard<'_, ()> {
         self.cached().archive_command.cancel();
-        self.archive_turn.lock().await
+        self.archive_lock.lock().await
     }
 
     /// Waits for any command on one of `files` that a crashed server or agent has left running. Returns `true` once none is running.
-    pub(super) async fn outlast_archive_commands(&self, files: Vec<String>, cancel: &Cancel) -> bool {
+    pub(super) async fn wait_for_archive_commands(&self, files: Vec<String>, cancel: &Cancel) -> bool {
         let deadline = Deadline::after(ORPHAN_TIMEOUT);
         while !deadline.has_passed() && !cancel.is_cancelled() {
             let (data_dir, files) = (self.data_dir(), files.clone());
@@ -96,7 +96,7 @@ impl LocalPostgres {
         tracing::info!("Trying to archive {segment}: {text}");
         match wal_command(command, &self.data_dir(), &path, segment)
             .finishing_within(CANCEL_GRACE)
-            .run(cancel, Some(Deadline::after(ONE_FILE)))
+            .run(cancel, Some(Deadline::after(PER_FILE_TIMEOUT)))
             .await
         {
             Ok(output) if output.success() => Ok(()),

@@ -174,7 +174,7 @@ fn activity(mut pending: Vec<i32>) -> (u64, bool) {
     let mut traffic = 0_u64;
     let mut is_runnable = false;
     while let Some(pid) = pending.pop() {
-        traffic = traffic.wrapping_add(processes::bytes_moved(pid).unwrap_or_default());
+        traffic = traffic.wrapping_add(processes::io_bytes(pid).unwrap_or_default());
         is_runnable |= processes::state_and_ticks(pid).is_some_and(|(state, _)| state == State::Runnable);
         pending.extend(processes::child_pids(pid));
     }

@@ -8,19 +8,19 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 
 use super::login::{Failures, log_in};
-use super::target::Way;
-pub(crate) use super::target::{CONNECT_TIMEOUT, Place, Target};
-use super::wire::Trouble;
+use super::target::ConnectCandidate;
+pub(crate) use super::target::{CONNECT_TIMEOUT, HostAddress, Target};
+use super::wire::WireError;
 use crate::types::page_format::PageFormat;
 
 /// Server settings of persistent connections.
-pub(crate) const KEPT_OPTIONS: &str = "-c statement_timeout=2000 -c pg_stat_statements.track=none -c search_path=pg_catalog";
+pub(crate) const PERSISTENT_OPTIONS: &str = "-c statement_timeout=2000 -c pg_stat_statements.track=none -c search_path=pg_catalog";
 
 /// Server settings of short-lived connections.
 pub(crate) const SHORT_OPTIONS: &str = "-c statement_timeout=2000 -c search_path=pg_catalog";
 
 /// Server settings of connections that run long statements.
-pub(crate) const PATIENT_OPTIONS: &str = "-c statement_timeout=0 -c search_path=pg_catalog";
+pub(crate) const NO_TIMEOUT_OPTIONS: &str = "-c statement_timeout=0 -c search_path=pg_catalog";
 
 /// Overrides those defaults of the cluster, the database and the role that would change the behavior of the agent's statements.
 pub(crate) const NEUTRAL_OPTIONS: &str = concat!(
@@ -56,7 +56,7 @@ pub(crate) enum SqlError {
     Lost(String),
     /// The deadline passed.
     #[error("PostgreSQL did not answer in time")]
-    Late,
+    TimedOut,
     /// The server refused the statement.
     #[error("{message} ({code})")]
     Refused {
@@ -75,7 +75,7 @@ impl SqlError {
 
     /// Whether the server did not respond. `waited` is the duration of the failed call.
     pub(crate) fn is_timeout(&self, waited: std::time::Duration) -> bool {
-        matches!(self, Self::Late) || (matches!(self, Self::Connect { code: None, .. }) && waited >= CONNECT_TIMEOUT)
+        matches!(self, Self::TimedOut) || (matches!(self, Self::Connect { code: None, .. }) && waited >= CONNECT_TIMEOUT)
     }
 
     /// Returns the SQLSTATE with which the server refused a new session.
@@ -160,7 +160,7 @@ impl Connection {
     /// [`SqlError::Connect`] or [`SqlError::Late`].
     pub(crate) async fn open(target: &Target, application_name: &str, options: &str, deadline: Deadline) -> Result<Self, SqlError> {
         let failed = |reason: String, code| SqlError::Connect { target: target.to_string(), reason, code };
-        let candidates = deadline.bound("keys and passwords", target.ways()).await.map_err(|_| SqlError::Late)?;
+        let candidates = deadline.bound("keys and passwords", target.candidates()).await.map_err(|_| SqlError::TimedOut)?;
         let candidates = candidates.map_err(|error| failed(error.to_string(), None))?;
         let mut last = failed("no host is configured".to_owned(), None);
         let options = format!("{NEUTRAL_OPTIONS} {options}");
@@ -177,11 +177,11 @@ impl Connection {
                 },
                 Ok(Err(error)) => {
                     last = match failures.add(candidate, error) {
-                        Trouble::Refused { code, message } => failed(message, Some(code)),
-                        Trouble::Io(error) => failed(chain(&error), None),
+                        WireError::Refused { code, message } => failed(message, Some(code)),
+                        WireError::Io(error) => failed(chain(&error), None),
                     };
                 }
-                Err(_) if deadline.has_passed() => return Err(SqlError::Late),
+                Err(_) if deadline.has_passed() => return Err(SqlError::TimedOut),
                 Err(late) => last = failed(late.to_string(), None),
             }
         }
@@ -195,14 +195,14 @@ impl Connection {
         Ok(sql.is_empty() || !self.query(&sql, deadline).await?.iter().any(|row| row.flag(0)))
     }
 
-    async fn attempt(target: &Target, candidate: &Way, parameters: &[(&str, &str)]) -> Result<Self, Trouble> {
+    async fn attempt(target: &Target, candidate: &ConnectCandidate, parameters: &[(&str, &str)]) -> Result<Self, WireError> {
         let session = log_in(target, candidate, parameters).await?.into_session();
         let mut config = Config::new();
         // The library's startup message is discarded, and TLS, if used, is already established.
         config.user("").ssl_mode(SslMode::Disable);
         let (client, connection) = config.connect_raw(session, NoTls).await.map_err(|error| match error.as_db_error() {
-            Some(server) => Trouble::Refused { code: server.code().code().to_owned(), message: server.message().to_owned() },
-            None => Trouble::Io(std::io::Error::other(error)),
+            Some(server) => WireError::Refused { code: server.code().code().to_owned(), message: server.message().to_owned() },
+            None => WireError::Io(std::io::Error::other(error)),
         })?;
         let server_version = version_of(connection.parameter("server_version"));
         let driver = tokio::spawn(async move {
@@ -244,7 +244,7 @@ impl Connection {
     pub(crate) async fn query(&mut self, sql: &str, deadline: Deadline) -> Result<Vec<Row>, SqlError> {
         self.tainted = true;
         let sql = if self.ignores_timeout { &format!("SET LOCAL statement_timeout = 0; {sql}") } else { sql };
-        let response = deadline.bound("a statement", self.client.simple_query(sql)).await.map_err(|_| SqlError::Late)?;
+        let response = deadline.bound("a statement", self.client.simple_query(sql)).await.map_err(|_| SqlError::TimedOut)?;
         let response = response.map_err(|error| SqlError::from_statement(&error));
         self.tainted = matches!(response, Err(ref error) if error.is_connection_problem());
         Ok(response?
@@ -257,7 +257,7 @@ impl Connection {
     }
 
     /// Disables or re-enables the statement timeout. While it is disabled, statements run in a transaction block.
-    pub(super) const fn set_patient(&mut self, ignores_timeout: bool) {
+    pub(super) const fn set_ignores_timeout(&mut self, ignores_timeout: bool) {
         self.ignores_timeout = ignores_timeout;
     }
 

@@ -39,7 +39,7 @@ const ORDER: [&str; 20] = [
 ];
 
 /// Returns the first major version whose libpq supports `keyword`.
-pub(crate) fn since(keyword: &str) -> u32 {
+pub(crate) fn first_version_with(keyword: &str) -> u32 {
     match keyword {
         "gssencmode" => 120_000,
         "channel_binding" | "sslpassword" => 130_000,
@@ -88,7 +88,7 @@ impl ConnInfo {
             // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions have no alternative.
             conninfo.set("target_session_attrs", if major >= 140_000 { "primary" } else { "read-write" });
         }
-        conninfo.0.retain(|keyword, _| since(keyword) <= major);
+        conninfo.0.retain(|keyword, _| first_version_with(keyword) <= major);
         conninfo
     }
 
@@ -142,7 +142,7 @@ impl ConnInfo {
         let has_passfile = self.get("passfile").is_some_and(|path| !path.is_empty());
         let pairs = ORDER
             .iter()
-            .filter(|keyword| since(keyword) <= major)
+            .filter(|keyword| first_version_with(keyword) <= major)
             .filter(|keyword| **keyword != if has_passfile { "password" } else { "passfile" })
             .filter_map(|keyword| self.get(keyword).map(|value| format!("{keyword}={}", escape(value))));
         pairs.collect::<Vec<_>>().join(" ")

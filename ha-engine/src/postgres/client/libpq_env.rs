@@ -12,22 +12,22 @@ const SERVICE: &str = "quorate";
 
 /// The connection string and environment variables for a libpq program. The default is empty.
 #[derive(Debug, Default)]
-pub(crate) struct Handover {
+pub(crate) struct LibpqConnection {
     /// The connection string, without any secret.
     pub(crate) connstring: String,
     environment: Vec<(&'static str, OsString)>,
 }
 
-impl Handover {
+impl LibpqConnection {
     /// Adds libpq's environment variables to `program`.
-    pub(crate) fn give_to(&self, program: Program) -> Program {
+    pub(crate) fn apply_to(&self, program: Program) -> Program {
         self.environment.iter().fold(program, |program, (name, value)| program.env(name, value))
     }
 }
 
 impl LocalPostgres {
     /// Writes the secrets of `conninfo` where the libpq of `version` finds them, and returns the remaining parameters.
-    pub(crate) async fn hand_over(&self, conninfo: ConnInfo, version: u32) -> Handover {
+    pub(crate) async fn libpq_connection(&self, conninfo: ConnInfo, version: u32) -> LibpqConnection {
         let mut environment = Vec::new();
         // In a password file, `localhost` also matches the default socket.
         let entry = conninfo.clone().with("host", conninfo.get("host").unwrap_or("localhost"));
@@ -39,7 +39,7 @@ impl LocalPostgres {
             // Only the same user can read a process's environment.
             None => environment.extend(conninfo.get("password").map(|password| ("PGPASSWORD", password.into()))),
         }
-        if let Some(password) = conninfo.get("sslpassword").filter(|_| conninfo::since("sslpassword") <= version)
+        if let Some(password) = conninfo.get("sslpassword").filter(|_| conninfo::first_version_with("sslpassword") <= version)
             && let Some(path) = self.write_service_file(password).await
         {
             environment.extend([("PGSERVICEFILE", path.into()), ("PGSERVICE", SERVICE.into())]);
@@ -47,11 +47,11 @@ impl LocalPostgres {
         if let Some(service) = &self.settings().postgresql.krbsrvname {
             environment.push(("PGKRBSRVNAME", service.into()));
         }
-        Handover { connstring: conninfo.without("password").without("sslpassword").format(version), environment }
+        LibpqConnection { connstring: conninfo.without("password").without("sslpassword").format(version), environment }
     }
 
     /// Like `hand_over`, for a superuser connection to the local server.
-    pub(crate) async fn superuser_handover(&self) -> Handover {
+    pub(crate) async fn superuser_libpq_connection(&self) -> LibpqConnection {
         let settings = self.settings();
         let addresses = self.cached().addresses.clone();
         let mut conninfo = ConnInfo::default();
@@ -61,7 +61,7 @@ impl LocalPostgres {
         conninfo.set("port", addresses.port.to_string());
         conninfo.set("dbname", &settings.postgresql.database);
         conninfo.add_credentials(&settings.postgresql.authentication.superuser);
-        self.hand_over(conninfo, self.major().await.unwrap_or_default()).await
+        self.libpq_connection(conninfo, self.major().await.unwrap_or_default()).await
     }
 
     /// Writes `sslpassword` to a service file, because libpq reads it from neither an environment variable nor the password file.

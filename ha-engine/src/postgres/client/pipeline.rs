@@ -10,9 +10,9 @@ use tokio_postgres::fallible_iterator::FallibleIterator as _;
 
 use super::conninfo::ConnInfo;
 use super::login::{Failures, log_in};
-use super::target::{Place, Target};
+use super::target::{HostAddress, Target};
 use super::walsender::{self, Readiness};
-use super::wire::{Trouble, Wire};
+use super::wire::{Wire, WireError};
 use crate::settings::Secret;
 
 /// The TLS keywords of libpq that the SQL library's parser lacks or restricts.
@@ -43,7 +43,7 @@ impl Endpoint {
 
     /// Returns the path of the Unix socket, or `None` for TCP.
     pub fn socket(&self) -> Option<std::path::PathBuf> {
-        let Place::Socket(directory) = self.0.places().pop()? else { return None };
+        let HostAddress::Socket(directory) = self.0.addresses().pop()? else { return None };
         Some(directory.join(format!(".s.PGSQL.{}", self.0.port)))
     }
 
@@ -81,8 +81,8 @@ impl Pipeline {
     ///
     /// The server is unreachable, or refuses the login.
     pub async fn open(Endpoint(target): &Endpoint) -> io::Result<Self> {
-        let (mut failures, mut last) = (Failures::default(), Trouble::unexpected("no host is configured"));
-        for candidate in target.ways().await.map_err(io::Error::other)? {
+        let (mut failures, mut last) = (Failures::default(), WireError::unexpected("no host is configured"));
+        for candidate in target.candidates().await.map_err(io::Error::other)? {
             let login = async {
                 let mut wire = log_in(target, &candidate, &[("database", &target.dbname)]).await?;
                 walsender::last_row(&mut wire).await.map(|_| wire)
@@ -101,7 +101,7 @@ impl Pipeline {
     ///
     /// The connection is lost.
     pub async fn send(&mut self, commands: &[&str]) -> io::Result<()> {
-        self.0.say(|output| commands.iter().try_for_each(|command| frontend::query(command, output))).await.map_err(into_io)
+        self.0.send(|output| commands.iter().try_for_each(|command| frontend::query(command, output))).await.map_err(into_io)
     }
 
     /// Returns the next result, or the server's error message.
@@ -120,8 +120,8 @@ impl Pipeline {
                 }
                 Ok(Message::CommandComplete(body)) => return Ok(Ok(Response { tag: body.tag()?.to_owned(), ..response })),
                 Ok(_) => {}
-                Err(Trouble::Refused { message, .. }) => return Ok(Err(message)),
-                Err(Trouble::Io(error)) => return Err(error),
+                Err(WireError::Refused { message, .. }) => return Ok(Err(message)),
+                Err(WireError::Io(error)) => return Err(error),
             }
         }
     }
@@ -140,12 +140,12 @@ impl fmt::Debug for Pipeline {
 /// No server responded.
 pub async fn is_ready(address: SocketAddr) -> io::Result<bool> {
     let target = Target { port: address.port(), user: Some("postgres".to_owned()), dbname: "postgres".to_owned(), ..Target::default() };
-    Ok(walsender::probe_address(&Place::Host(address.ip().to_string()), &target).await? == Readiness::Accepting)
+    Ok(walsender::probe_address(&HostAddress::Host(address.ip().to_string()), &target).await? == Readiness::Accepting)
 }
 
-fn into_io(failure: Trouble) -> io::Error {
+fn into_io(failure: WireError) -> io::Error {
     match failure {
-        Trouble::Io(error) => error,
-        Trouble::Refused { message, .. } => io::Error::other(message),
+        WireError::Io(error) => error,
+        WireError::Refused { message, .. } => io::Error::other(message),
     }
 }

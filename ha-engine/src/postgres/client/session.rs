@@ -11,7 +11,7 @@ use dcs_core::Deadline;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use super::connection::{Connection, KEPT_OPTIONS, PATIENT_OPTIONS, Row, SHORT_OPTIONS, SqlError, Target};
+use super::connection::{Connection, NO_TIMEOUT_OPTIONS, PERSISTENT_OPTIONS, Row, SHORT_OPTIONS, SqlError, Target};
 
 /// How long an abandoned statement may occupy a lent connection whose session is waiting for it.
 const ABANDONED_BLOCKING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(crate) enum Work {
     /// Statements under the default statement timeout.
     Short,
     /// Statements that normally finish immediately, but may wait for a slow disk. They have no statement timeout.
-    Patient,
+    NoTimeout,
     /// A statement that can take minutes. Monitoring must not queue behind it.
     Long,
 }
@@ -62,7 +62,7 @@ impl Session {
     ///
     /// A dropped call discards the connection.
     pub(crate) async fn query(&self, target: &Target, sql: &str, deadline: Deadline) -> Result<(Vec<Row>, u32), SqlError> {
-        let mut slot = deadline.bound("the connection", self.connection.lock()).await.map_err(|_| SqlError::Late)?;
+        let mut slot = deadline.bound("the connection", self.connection.lock()).await.map_err(|_| SqlError::TimedOut)?;
         // Take the connection out during the statement, so that a dropped call discards it.
         let mut connection = match slot.take().filter(Connection::is_usable) {
             Some(connection) => connection,
@@ -79,7 +79,7 @@ impl Session {
     async fn reconnect(&self, target: &Target, deadline: Deadline) -> Result<Connection, SqlError> {
         tracing::info!("establishing a new patroni {} connection to postgres", self.name);
         let began = Instant::now();
-        match Connection::open(target, &self.application_name, KEPT_OPTIONS, deadline).await {
+        match Connection::open(target, &self.application_name, PERSISTENT_OPTIONS, deadline).await {
             Err(error) if error.leaves_open_sessions(began.elapsed()) => self.take_spare(deadline).await.ok_or(error),
             result => result,
         }
@@ -96,7 +96,7 @@ impl Session {
     ///
     /// As for [`Connection::open`].
     pub(crate) async fn try_login(&self, target: &Target, deadline: Deadline) -> Result<(), SqlError> {
-        let connection = Connection::open(target, &self.application_name, KEPT_OPTIONS, deadline).await?;
+        let connection = Connection::open(target, &self.application_name, PERSISTENT_OPTIONS, deadline).await?;
         put_if_vacant(&self.connection, connection);
         Ok(())
     }
@@ -106,29 +106,33 @@ impl Session {
     /// # Errors
     ///
     /// As for [`Connection::open`], if no connection can be lent.
-    pub(crate) async fn separate(&self, target: &Target, work: Work, deadline: Deadline) -> Result<Lent, SqlError> {
-        let (options, began) = (if work == Work::Short { SHORT_OPTIONS } else { PATIENT_OPTIONS }, Instant::now());
+    pub(crate) async fn separate(&self, target: &Target, work: Work, deadline: Deadline) -> Result<SeparateConnection, SqlError> {
+        let (options, began) = (if work == Work::Short { SHORT_OPTIONS } else { NO_TIMEOUT_OPTIONS }, Instant::now());
         let error = match Connection::open(target, "Patroni", options, deadline).await {
-            Ok(connection) => return Ok(Lent { connection: Some(connection), owner: Owner::Unowned, refusal: None }),
+            Ok(connection) => return Ok(SeparateConnection { connection: Some(connection), owner: Owner::Unowned, refusal: None }),
             Err(error) if error.leaves_open_sessions(began.elapsed()) => error,
             Err(error) => return Err(error),
         };
         let Some(mut lent) = self.lend(work, deadline).await else { return Err(error) };
         tracing::debug!("using an open session: {error}");
-        lent.set_patient(work != Work::Short);
+        lent.set_ignores_timeout(work != Work::Short);
         lent.refusal = Some(error);
         Ok(lent)
     }
 
-    async fn lend(&self, work: Work, deadline: Deadline) -> Option<Lent> {
+    async fn lend(&self, work: Work, deadline: Deadline) -> Option<SeparateConnection> {
         if let Some(connection) = self.take_spare(deadline).await {
-            return Some(Lent { connection: Some(connection), owner: Owner::Spare(self.spare.clone()?), refusal: None });
+            return Some(SeparateConnection { connection: Some(connection), owner: Owner::Spare(self.spare.clone()?), refusal: None });
         }
         if work == Work::Long {
             return None;
         }
         let mut slot = deadline.bound("the connection", Arc::clone(&self.connection).lock_owned()).await.ok()?;
-        Some(Lent { connection: Some(slot.take().filter(Connection::is_usable)?), owner: Owner::Waiting(slot), refusal: None })
+        Some(SeparateConnection {
+            connection: Some(slot.take().filter(Connection::is_usable)?),
+            owner: Owner::Waiting(slot),
+            refusal: None,
+        })
     }
 
     /// Closes the connection. Returns whether there was one.
@@ -148,7 +152,7 @@ fn put_if_vacant(slot: &Slot, connection: Connection) {
 
 /// A connection from [`Session::separate`]. A borrowed persistent connection returns to its session when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct SeparateConnection {
     /// `None` only during the drop.
     connection: Option<Connection>,
     owner: Owner,
@@ -165,7 +169,7 @@ enum Owner {
     Waiting(OwnedMutexGuard<Option<Connection>>),
 }
 
-impl Deref for Lent {
+impl Deref for SeparateConnection {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
@@ -173,16 +177,16 @@ impl Deref for Lent {
     }
 }
 
-impl DerefMut for Lent {
+impl DerefMut for SeparateConnection {
     fn deref_mut(&mut self) -> &mut Connection {
         self.connection.as_mut().expect("only the drop takes the connection")
     }
 }
 
-impl Drop for Lent {
+impl Drop for SeparateConnection {
     fn drop(&mut self) {
         let Some(mut connection) = self.connection.take() else { return };
-        connection.set_patient(false);
+        connection.set_ignores_timeout(false);
         let owner = std::mem::replace(&mut self.owner, Owner::Unowned);
         if connection.is_usable() {
             return owner.take_back(connection);

@@ -65,17 +65,17 @@ impl Target {
     }
 
     /// Returns the addresses to try, or the default socket directory if no host is configured.
-    pub(crate) fn places(&self) -> Vec<Place> {
+    pub(crate) fn addresses(&self) -> Vec<HostAddress> {
         if self.hosts.is_empty() {
             let socket = |directory: &&str| PathBuf::from(directory).join(format!(".s.PGSQL.{}", self.port)).exists();
             let directory = std::env::var("PGHOST").ok().filter(|host| host.starts_with('/')).unwrap_or_else(|| {
                 (*SOCKET_DIRECTORIES.iter().find(|directory| socket(directory)).unwrap_or(&SOCKET_DIRECTORIES[0])).to_owned()
             });
-            return vec![Place::Socket(PathBuf::from(directory))];
+            return vec![HostAddress::Socket(PathBuf::from(directory))];
         }
         self.hosts
             .iter()
-            .map(|host| if host.starts_with('/') { Place::Socket(PathBuf::from(host)) } else { Place::Host(host.clone()) })
+            .map(|host| if host.starts_with('/') { HostAddress::Socket(PathBuf::from(host)) } else { HostAddress::Host(host.clone()) })
             .collect()
     }
 
@@ -84,18 +84,22 @@ impl Target {
     /// # Errors
     ///
     /// TLS cannot be set up as configured.
-    pub(crate) async fn ways(&self) -> Result<Vec<Way>, TlsError> {
+    pub(crate) async fn candidates(&self) -> Result<Vec<ConnectCandidate>, TlsError> {
         let target = self.clone();
         blocking(move || {
             let mut candidates = Vec::new();
-            for place in target.places() {
+            for place in target.addresses() {
                 let (attempts, password) = match &place {
-                    Place::Host(host) => (tls::attempts(&target.tls)?, target.password_at(host)),
-                    Place::Socket(directory) => {
+                    HostAddress::Host(host) => (tls::attempts(&target.tls)?, target.password_at(host)),
+                    HostAddress::Socket(directory) => {
                         (vec![Attempt::Plain], target.password_at(&directory.to_string_lossy()).or_else(|| target.password_at("localhost")))
                     }
                 };
-                candidates.extend(attempts.into_iter().map(|attempt| Way { place: place.clone(), attempt, password: password.clone() }));
+                candidates.extend(attempts.into_iter().map(|attempt| ConnectCandidate {
+                    address: place.clone(),
+                    attempt,
+                    password: password.clone(),
+                }));
             }
             Ok(candidates)
         })
@@ -126,8 +130,8 @@ impl Target {
 
 /// The parameters of one connection attempt.
 #[derive(Debug)]
-pub(crate) struct Way {
-    pub(crate) place: Place,
+pub(crate) struct ConnectCandidate {
+    pub(crate) address: HostAddress,
     pub(crate) attempt: Attempt,
     pub(crate) password: Option<Secret>,
 }
@@ -141,7 +145,7 @@ impl fmt::Display for Target {
 
 /// One address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum HostAddress {
     /// A TCP host.
     Host(String),
     /// The directory of a socket.
@@ -155,6 +159,6 @@ mod tests {
     #[test]
     fn absolute_paths_are_sockets_and_others_are_hosts() {
         let target = Target::new("10.0.0.1, /tmp", 5432, &Credentials::default(), "postgres");
-        assert_eq!(target.places(), [Place::Host("10.0.0.1".to_owned()), Place::Socket("/tmp".into())]);
+        assert_eq!(target.addresses(), [HostAddress::Host("10.0.0.1".to_owned()), HostAddress::Socket("/tmp".into())]);
     }
 }

@@ -83,7 +83,7 @@ pub(crate) fn with_environment(options: &BTreeMap<String, String>) -> BTreeMap<S
 }
 
 /// Whether `keyword` has this `value`.
-pub(crate) fn says(options: &BTreeMap<String, String>, keyword: &str, value: &str) -> bool {
+pub(crate) fn has_value(options: &BTreeMap<String, String>, keyword: &str, value: &str) -> bool {
     options.get(keyword).is_some_and(|actual| actual == value)
 }
 
@@ -93,10 +93,10 @@ pub(crate) fn says(options: &BTreeMap<String, String>, keyword: &str, value: &st
 ///
 /// A configured file cannot be read, or a required protection is unavailable.
 pub(crate) fn attempts(options: &BTreeMap<String, String>) -> Result<Vec<Attempt>, TlsError> {
-    if says(options, "gssencmode", "require") {
+    if has_value(options, "gssencmode", "require") {
         return Err(TlsError("`gssencmode` is `require`, but the agent does not support GSSAPI: use `sslmode` instead".to_owned()));
     }
-    let uses_system_cas = says(options, "sslrootcert", "system");
+    let uses_system_cas = has_value(options, "sslrootcert", "system");
     let mode = Mode::parse(options.get("sslmode").map(String::as_str).or(uses_system_cas.then_some("verify-full")))?;
     // Anyone can get a certificate for some name from the system CAs.
     if uses_system_cas && mode != Mode::VerifyFull {
@@ -138,7 +138,7 @@ fn client_config(mode: Mode, options: &BTreeMap<String, String>) -> Result<Clien
     let verifying = matches!(mode, Mode::VerifyCa | Mode::VerifyFull);
     let (root_file, _) = file(options, "sslrootcert", "root.crt");
     let mut tls = match root_file {
-        _ if says(options, "sslrootcert", "system") => ClientTls { crls: revocation_lists(options)?, ..ClientTls::default() },
+        _ if has_value(options, "sslrootcert", "system") => ClientTls { crls: revocation_lists(options)?, ..ClientTls::default() },
         // libpq does the same: a root certificate file turns `require` into `verify-ca`.
         Some(ca) if verifying || mode == Mode::Require => {
             let verify = if mode == Mode::VerifyFull { Verify::Full } else { Verify::Chain };

@@ -8,9 +8,9 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 
 use super::login::{Failures, log_in};
-use super::target::{CONNECT_TIMEOUT, Place, Target};
+use super::target::{CONNECT_TIMEOUT, HostAddress, Target};
 use super::tls::{self, Attempt};
-use super::wire::{Trouble, Wire};
+use super::wire::{Wire, WireError};
 use crate::postgres::blocking;
 
 /// The server is starting up, shutting down or recovering.
@@ -30,7 +30,7 @@ pub(crate) enum SlotResult {
     Active,
     Missing,
     /// All of `max_replication_slots` are in use.
-    NoRoom,
+    LimitReached,
 }
 
 /// An error on a replication connection.
@@ -55,7 +55,7 @@ pub(crate) enum WalsenderError {
     },
     /// The deadline passed.
     #[error("replication connection to {0}: no answer in time")]
-    Late(String),
+    TimedOut(String),
 }
 
 /// The result of `IDENTIFY_SYSTEM`.
@@ -89,7 +89,8 @@ impl Walsender {
         let io = |source| WalsenderError::Io { target: name.clone(), source };
         // The password file uses this database name for replication connections.
         let replication = Target { dbname: "replication".to_owned(), ..target.clone() };
-        let candidates = deadline.bound("keys and passwords", replication.ways()).await.map_err(|_| WalsenderError::Late(name.clone()))?;
+        let candidates =
+            deadline.bound("keys and passwords", replication.candidates()).await.map_err(|_| WalsenderError::TimedOut(name.clone()))?;
         let candidates = candidates.map_err(|error| io(io::Error::other(error.to_string())))?;
         let mut last = io(io::Error::other("no host is configured"));
         let mut failures = Failures::default();
@@ -100,14 +101,14 @@ impl Walsender {
                 let mut wire = log_in(target, candidate, &parameters).await?;
                 last_row(&mut wire).await?;
                 if target.writable && is_in_recovery(&mut wire).await? {
-                    return Err(Trouble::unexpected("the server is in recovery"));
+                    return Err(WireError::unexpected("the server is in recovery"));
                 }
-                Ok::<_, Trouble>(wire)
+                Ok::<_, WireError>(wire)
             };
             match limit.bound("a replication connection", opening).await {
                 Ok(Ok(wire)) => return Ok(Self { wire, target: name }),
                 Ok(Err(failure)) => last = to_walsender_error(failures.add(candidate, failure), &name),
-                Err(_) => last = WalsenderError::Late(name.clone()),
+                Err(_) => last = WalsenderError::TimedOut(name.clone()),
             }
         }
         Err(last)
@@ -158,9 +159,9 @@ impl Walsender {
     pub(crate) async fn has_wal(mut self, timeline: u32, lsn: Lsn, deadline: Deadline) -> Result<bool, WalsenderError> {
         let command = format!("START_REPLICATION PHYSICAL {lsn} TIMELINE {timeline}");
         let stream = async {
-            self.wire.say(|output| frontend::query(&command, output)).await?;
+            self.wire.send(|output| frontend::query(&command, output)).await?;
             match self.wire.read().await {
-                Err(Trouble::Refused { code, .. }) if code == UNDEFINED_FILE => Ok(false),
+                Err(WireError::Refused { code, .. }) if code == UNDEFINED_FILE => Ok(false),
                 first => first.map(|_| true),
             }
         };
@@ -184,9 +185,9 @@ impl Walsender {
         let exchange = async {
             let result = match run(&mut self.wire, command).await {
                 Ok(_) => return Ok(SlotResult::Done),
-                Err(Trouble::Refused { code, .. }) if code == OBJECT_IN_USE => SlotResult::Active,
-                Err(Trouble::Refused { code, .. }) if code == UNDEFINED_OBJECT => SlotResult::Missing,
-                Err(Trouble::Refused { code, .. }) if code == CONFIGURATION_LIMIT_EXCEEDED => SlotResult::NoRoom,
+                Err(WireError::Refused { code, .. }) if code == OBJECT_IN_USE => SlotResult::Active,
+                Err(WireError::Refused { code, .. }) if code == UNDEFINED_OBJECT => SlotResult::Missing,
+                Err(WireError::Refused { code, .. }) if code == CONFIGURATION_LIMIT_EXCEEDED => SlotResult::LimitReached,
                 Err(other) => return Err(other),
             };
             // The server sends `ReadyForQuery` after an error too.
@@ -200,10 +201,10 @@ impl Walsender {
     }
 }
 
-async fn bounded<T>(target: &str, deadline: Deadline, exchange: impl Future<Output = Result<T, Trouble>>) -> Result<T, WalsenderError> {
+async fn bounded<T>(target: &str, deadline: Deadline, exchange: impl Future<Output = Result<T, WireError>>) -> Result<T, WalsenderError> {
     match deadline.bound("a response from the WAL sender", exchange).await {
         Ok(response) => response.map_err(|failure| to_walsender_error(failure, target)),
-        Err(_) => Err(WalsenderError::Late(target.to_owned())),
+        Err(_) => Err(WalsenderError::TimedOut(target.to_owned())),
     }
 }
 
@@ -215,16 +216,16 @@ pub(crate) enum Readiness {
     /// The server is running but currently rejects all connections.
     Rejecting,
     /// The server does not respond.
-    Silent,
+    NoResponse,
 }
 
 /// Probes a server without logging in, as `pg_isready` does.
 pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
-    let mut readiness = Readiness::Silent;
-    for place in target.places() {
+    let mut readiness = Readiness::NoResponse;
+    for place in target.addresses() {
         let response = deadline.at_most(CONNECT_TIMEOUT).bound("a response to the readiness probe", probe_address(&place, target)).await;
-        readiness = response.ok().and_then(Result::ok).unwrap_or(Readiness::Silent);
-        if readiness != Readiness::Silent {
+        readiness = response.ok().and_then(Result::ok).unwrap_or(Readiness::NoResponse);
+        if readiness != Readiness::NoResponse {
             break;
         }
     }
@@ -232,9 +233,10 @@ pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
 }
 
 /// Sends a startup message to one address, and reads the response.
-pub(super) async fn probe_address(place: &Place, target: &Target) -> io::Result<Readiness> {
+pub(super) async fn probe_address(place: &HostAddress, target: &Target) -> io::Result<Readiness> {
     // A server that requires TLS logs a FATAL message for a probe without it. An unusable certificate must not hide a running server.
-    if matches!(place, Place::Host(_)) && ["require", "verify-ca", "verify-full"].iter().any(|mode| tls::says(&target.tls, "sslmode", mode))
+    if matches!(place, HostAddress::Host(_))
+        && ["require", "verify-ca", "verify-full"].iter().any(|mode| tls::has_value(&target.tls, "sslmode", mode))
     {
         let options = target.tls.clone();
         if let Ok([attempt]) = blocking(move || tls::attempts(&options)).await.as_deref()
@@ -246,52 +248,52 @@ pub(super) async fn probe_address(place: &Place, target: &Target) -> io::Result<
     probe_with(&Attempt::Plain, place, target).await
 }
 
-async fn probe_with(attempt: &Attempt, place: &Place, target: &Target) -> io::Result<Readiness> {
+async fn probe_with(attempt: &Attempt, place: &HostAddress, target: &Target) -> io::Result<Readiness> {
     let exchange = async {
         let mut wire = Wire::open(place, target, attempt).await?;
         let user = target.user_name();
-        wire.say(|output| frontend::startup_message([("user", &*user), ("database", &*target.dbname)], output)).await?;
+        wire.send(|output| frontend::startup_message([("user", &*user), ("database", &*target.dbname)], output)).await?;
         let response = wire.read().await;
         wire.close().await;
         response
     };
     match exchange.await {
-        Err(Trouble::Refused { code, .. }) if code == CANNOT_CONNECT_NOW => Ok(Readiness::Rejecting),
+        Err(WireError::Refused { code, .. }) if code == CANNOT_CONNECT_NOW => Ok(Readiness::Rejecting),
         // Any other error shows that the server is ready to authenticate clients.
-        Ok(_) | Err(Trouble::Refused { .. }) => Ok(Readiness::Accepting),
-        Err(Trouble::Io(error)) => Err(error),
+        Ok(_) | Err(WireError::Refused { .. }) => Ok(Readiness::Accepting),
+        Err(WireError::Io(error)) => Err(error),
     }
 }
 
 type RowValues = Vec<Option<Vec<u8>>>;
 
-fn to_walsender_error(failure: Trouble, target: &str) -> WalsenderError {
+fn to_walsender_error(failure: WireError, target: &str) -> WalsenderError {
     let target = target.to_owned();
     match failure {
-        Trouble::Io(source) => WalsenderError::Io { target, source },
-        Trouble::Refused { message, .. } => WalsenderError::Refused { target, message },
+        WireError::Io(source) => WalsenderError::Io { target, source },
+        WireError::Refused { message, .. } => WalsenderError::Refused { target, message },
     }
 }
 
 /// Whether the server is in recovery. A physical replication connection cannot run SQL, and `in_hot_standby` needs PostgreSQL 14. The login
 /// turns `default_transaction_read_only` off, which leaves recovery as the only cause of a read-only transaction.
-async fn is_in_recovery(wire: &mut Wire) -> Result<bool, Trouble> {
+async fn is_in_recovery(wire: &mut Wire) -> Result<bool, WireError> {
     let row = run(wire, "SHOW transaction_read_only").await?.unwrap_or_default();
     Ok(row.first().and_then(Option::as_deref) != Some(b"off"))
 }
 
 /// Runs a command, and returns the values of its last row.
-async fn run(wire: &mut Wire, command: &str) -> Result<Option<RowValues>, Trouble> {
-    wire.say(|output| frontend::query(command, output)).await?;
+async fn run(wire: &mut Wire, command: &str) -> Result<Option<RowValues>, WireError> {
+    wire.send(|output| frontend::query(command, output)).await?;
     last_row(wire).await
 }
 
 /// Reads until the server is ready for a command, and returns the last row received.
-pub(super) async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, Trouble> {
+pub(super) async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, WireError> {
     let mut last = None;
     loop {
         match wire.read().await? {
-            Message::DataRow(body) => last = Some(values(body.buffer()).ok_or_else(|| Trouble::unexpected("malformed data row"))?),
+            Message::DataRow(body) => last = Some(values(body.buffer()).ok_or_else(|| WireError::unexpected("malformed data row"))?),
             Message::ReadyForQuery(_) => return Ok(last),
             _ => {}
         }
@@ -338,6 +340,6 @@ mod tests {
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let port = socket.local_addr().expect("an address").port();
         let target = Target::new("127.0.0.1", port, &Credentials::default(), "postgres");
-        assert_eq!(probe(&target, Deadline::after(Duration::from_secs(5))).await, Readiness::Silent);
+        assert_eq!(probe(&target, Deadline::after(Duration::from_secs(5))).await, Readiness::NoResponse);
     }
 }

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::fallible_iterator::FallibleIterator as _;
 
-use super::target::{Place, Target};
+use super::target::{HostAddress, Target};
 use super::tls::{self, Attempt};
 
 /// The maximum size of a response.
@@ -36,18 +36,18 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 
 /// Why an exchange with the server failed.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(super) enum WireError {
     Io(io::Error),
     Refused { code: String, message: String },
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for WireError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-impl Trouble {
+impl WireError {
     pub(super) fn unexpected(reason: &str) -> Self {
         Self::Io(io::Error::other(reason.to_owned()))
     }
@@ -62,28 +62,32 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    pub(super) async fn open(place: &Place, target: &Target, attempt: &Attempt) -> Result<Self, Trouble> {
+    pub(super) async fn open(place: &HostAddress, target: &Target, attempt: &Attempt) -> Result<Self, WireError> {
         let from_stream = |stream: Box<dyn Stream>| Self { stream, input: BytesMut::with_capacity(4096), certificate: None };
         let host = match place {
-            Place::Socket(directory) => {
+            HostAddress::Socket(directory) => {
                 return Ok(from_stream(Box::new(UnixStream::connect(directory.join(format!(".s.PGSQL.{}", target.port))).await?)));
             }
-            Place::Host(host) => host,
+            HostAddress::Host(host) => host,
         };
         let mut stream = dcs_core::names::connect(host, target.port).await?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
         let Attempt::Tls { config, required } = attempt else { return Ok(from_stream(Box::new(stream))) };
-        if !tls::says(&target.tls, "sslnegotiation", "direct") && !offers_tls(&mut stream).await? {
-            return if *required { Err(Trouble::unexpected("the server does not support TLS")) } else { Ok(from_stream(Box::new(stream))) };
+        if !tls::has_value(&target.tls, "sslnegotiation", "direct") && !offers_tls(&mut stream).await? {
+            return if *required {
+                Err(WireError::unexpected("the server does not support TLS"))
+            } else {
+                Ok(from_stream(Box::new(stream)))
+            };
         }
-        let name = ServerName::try_from(host.clone()).map_err(|_| Trouble::unexpected("the host name cannot be used for TLS"))?;
+        let name = ServerName::try_from(host.clone()).map_err(|_| WireError::unexpected("the host name cannot be used for TLS"))?;
         let stream = tokio_rustls::TlsConnector::from(Arc::clone(config)).connect(name, stream).await.map_err(explain_handshake)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first().cloned());
         Ok(Self { certificate, ..from_stream(Box::new(stream)) })
     }
 
-    pub(super) async fn say(&mut self, encode: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<(), Trouble> {
+    pub(super) async fn send(&mut self, encode: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<(), WireError> {
         let mut output = BytesMut::new();
         encode(&mut output)?;
         self.stream.write_all(&output).await?;
@@ -97,7 +101,7 @@ impl Wire {
     }
 
     /// Returns the next message. An `ErrorResponse` becomes an error, and notices are skipped.
-    pub(super) async fn read(&mut self) -> Result<Message, Trouble> {
+    pub(super) async fn read(&mut self) -> Result<Message, WireError> {
         loop {
             if self.input.starts_with(COPY_BOTH) {
                 let _ = self.input.split_to(COPY_BOTH.len());
@@ -107,11 +111,11 @@ impl Wire {
                 Some(Message::ErrorResponse(body)) => return Err(refusal(&body)?),
                 Some(Message::NoticeResponse(_) | Message::ParameterStatus(_) | Message::BackendKeyData(_)) => {}
                 Some(message) => return Ok(message),
-                None if self.input.len() > MAX_RESPONSE_SIZE => return Err(Trouble::unexpected("response exceeds the size limit")),
+                None if self.input.len() > MAX_RESPONSE_SIZE => return Err(WireError::unexpected("response exceeds the size limit")),
                 None => {
                     self.input.reserve(4096);
                     if self.stream.read_buf(&mut self.input).await? == 0 {
-                        return Err(Trouble::Io(io::ErrorKind::UnexpectedEof.into()));
+                        return Err(WireError::Io(io::ErrorKind::UnexpectedEof.into()));
                     }
                 }
             }
@@ -149,12 +153,12 @@ fn explain_handshake(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("TLS handshake failed: {error}{hint}"))
 }
 
-fn refusal(body: &ErrorResponseBody) -> io::Result<Trouble> {
+fn refusal(body: &ErrorResponseBody) -> io::Result<WireError> {
     let field = |kind: u8| {
         let found = body.fields().find(|field| Ok(field.type_() == kind))?;
         io::Result::Ok(found.map(|field| String::from_utf8_lossy(field.value_bytes()).into_owned()).unwrap_or_default())
     };
-    Ok(Trouble::Refused { code: field(b'C')?, message: field(b'M')? })
+    Ok(WireError::Refused { code: field(b'C')?, message: field(b'M')? })
 }
 
 /// An authenticated connection that appears to the SQL client as a new connection with `trust` authentication. The client's startup
@@ -199,7 +203,7 @@ mod tests {
     fn error_response_yields_code_and_message() {
         let mut input = BytesMut::from(&b"E\0\0\0\x1cSFATAL\0C57P03\0Mgo away\0\0"[..]);
         let Ok(Some(Message::ErrorResponse(body))) = Message::parse(&mut input) else { panic!("no error response") };
-        let Ok(Trouble::Refused { code, message }) = refusal(&body) else { panic!("not refused") };
+        let Ok(WireError::Refused { code, message }) = refusal(&body) else { panic!("not refused") };
         assert_eq!((code.as_str(), message.as_str()), ("57P03", "go away"));
     }
 }

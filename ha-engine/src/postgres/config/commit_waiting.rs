@@ -41,7 +41,7 @@ impl CommitWaiting {
         self.0.is_some()
     }
 
-    pub(crate) fn see(&mut self, reading: Reading, now: Instant) {
+    pub(crate) fn observe(&mut self, reading: Reading, now: Instant) {
         let confirmation = self.0.take().filter(|confirmation| confirmation.checkpointer == reading.checkpointer);
         if !reading.has_names {
             return;
@@ -93,14 +93,14 @@ mod tests {
         ];
         for (case, own_reload, readings, expected) in cases {
             let (mut waiting, start) = (CommitWaiting::default(), Instant::now());
-            waiting.see(busy(10), start);
+            waiting.observe(busy(10), start);
             assert!(!waiting.is_on(), "an unconfirmed reading is not enough for a new agent");
-            waiting.see(Reading { is_confirmed: true, ..busy(10) }, start);
+            waiting.observe(Reading { is_confirmed: true, ..busy(10) }, start);
             if own_reload.is_some() {
                 waiting.expect_reload(start);
             }
             for reading in readings {
-                waiting.see(reading, start + Duration::from_secs(own_reload.unwrap_or(0)));
+                waiting.observe(reading, start + Duration::from_secs(own_reload.unwrap_or(0)));
             }
             assert_eq!(waiting.is_on(), expected, "{case}");
         }

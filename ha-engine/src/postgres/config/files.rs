@@ -12,7 +12,7 @@ pub(crate) use self::directories::ensure_directories;
 pub(crate) use self::includes::{last_value, names_other_data, with_includes};
 use super::render;
 use crate::postgres::datadir::data_dir;
-use crate::postgres::datadir::durable::{self, about};
+use crate::postgres::datadir::durable::{self, error_with_path};
 use crate::settings::PostgresSettings;
 
 mod directories;
@@ -149,7 +149,7 @@ impl Modes {
 pub(crate) fn write(paths: &Paths, modes: Modes, path: &Path, content: &[u8]) -> io::Result<()> {
     let target = link_target(path)?;
     let mode = modes.for_content(content).of(&paths.data_dir, &target);
-    durable::write(&target, content, &mode).map_err(|error| about(path, &error))
+    durable::write(&target, content, &mode).map_err(|error| error_with_path(path, &error))
 }
 
 /// Follows all symbolic links from `path` and returns the final target, even if that does not exist yet.
@@ -176,7 +176,7 @@ pub(crate) fn keep_original_conf(paths: &Paths, modes: Modes) -> io::Result<()> 
     }
     if !is_generated(&paths.postgresql_conf) {
         let renamed = fs::rename(&paths.postgresql_conf, &paths.base_conf);
-        return renamed.map_err(|error| about(&paths.postgresql_conf, &error));
+        return renamed.map_err(|error| error_with_path(&paths.postgresql_conf, &error));
     }
     // The base file was removed. Renaming the generated file would make it include itself.
     let backups = paths.backups(true, true);
@@ -204,7 +204,7 @@ pub(crate) fn clean_auto_conf(paths: &Paths, modes: Modes, managed: Option<&str>
             return;
         }
     };
-    let Some(cleaned) = render::without_our_settings(&content, managed) else { return };
+    let Some(cleaned) = render::without_managed_settings(&content, managed) else { return };
     if let Err(error) = write(paths, modes, &paths.auto_conf, &cleaned) {
         tracing::error!("Failed to remove some unwanted parameters from {error}");
     }
@@ -218,7 +218,7 @@ pub(crate) fn save_backups(paths: &Paths, modes: Modes, hba_redirected: bool, id
             Ok(content) if fs::read(&backup).is_ok_and(|saved| saved == content) => Ok(()),
             Ok(content) => write(paths, modes, &backup, &content),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(about(file, &error)),
+            Err(error) => Err(error_with_path(file, &error)),
         };
         if let Err(error) = saved {
             tracing::error!("unable to create backup copies of configuration files: {error}");
@@ -240,7 +240,7 @@ pub(crate) fn restore_backups(paths: &Paths, modes: Modes, hba_redirected: bool,
             Ok(content) => write(paths, modes, file, &content),
             Err(error) if error.kind() == io::ErrorKind::NotFound && file == paths.pg_ident => write(paths, modes, file, b""),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(about(&backup, &error)),
+            Err(error) => Err(error_with_path(&backup, &error)),
         };
         if let Err(error) = restored {
             tracing::error!("unable to restore configuration files from backup: {error}");
@@ -299,7 +299,7 @@ pub(crate) fn remove_trigger_file(data_dir: &Path, configured: Option<&str>) -> 
 fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.map_err(|error| about(path, &error)),
+        result => result.map_err(|error| error_with_path(path, &error)),
     }
 }
 

@@ -177,7 +177,7 @@ fn assemble_section(settings: &PostgresSettings, major: Option<u32>, sync: &Sync
 
 /// Sets `synchronized_standby_slots` to the slots of the synchronous standbys, so that no subscriber gets ahead of a node that may be
 /// promoted.
-pub(crate) fn hold_logical_slots_back(parameters: &mut Parameters) {
+pub(crate) fn set_synchronized_standby_slots(parameters: &mut Parameters) {
     const SLOTS: &str = "synchronized_standby_slots";
     let names = StandbyNames::parse(parameters.get(SyncNames::PARAMETER).unwrap_or_default()).unwrap_or_default().names;
     let mut slots: Vec<String> = names.iter().map(|name| dcs_core::keys::slot_name_from_member(name.as_str())).collect();

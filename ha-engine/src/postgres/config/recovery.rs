@@ -241,14 +241,14 @@ pub(crate) struct Comparison<'a, F> {
     /// The server's major version.
     pub(crate) major: u32,
     /// Whether the server was adopted and the agent does not manage its configuration yet.
-    pub(crate) first_look: bool,
+    pub(crate) is_newly_adopted: bool,
     /// Reads a password file.
     pub(crate) read_passfile: F,
 }
 
 /// Returns the action needed to apply the wanted settings. The caller checks for `standby.signal`: without it a restart is always needed.
 pub(crate) fn diff<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>) -> RecoveryDiff {
-    let mut needed = if comparison.first_look { RecoveryDiff::Reload } else { RecoveryDiff::None };
+    let mut needed = if comparison.is_newly_adopted { RecoveryDiff::Reload } else { RecoveryDiff::None };
     let Some(current) = comparison.current else { return needed };
     let wanted = &comparison.wanted.settings;
     for (name, setting) in &current.settings {
@@ -358,12 +358,12 @@ mod tests;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CurrentRecovery {
     pub(crate) current: Current,
-    pub(crate) under: ReadUnder,
+    pub(crate) conditions: ReadConditions,
 }
 
 /// The conditions under which the current values were read. The values stay valid while these are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadUnder {
+pub(crate) struct ReadConditions {
     pub(crate) postgresql_conf: Option<SystemTime>,
     pub(crate) auto_conf: Option<SystemTime>,
     pub(crate) passfile: Option<SystemTime>,

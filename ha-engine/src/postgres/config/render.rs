@@ -94,7 +94,7 @@ fn escape(value: &str) -> String {
 
 /// Returns `postgresql.auto.conf` without recovery parameters and the agent-managed parameter `managed`, or `None` if it has none of them.
 /// Everything else is preserved byte for byte.
-pub(crate) fn without_our_settings(auto_conf: &[u8], managed: Option<&str>) -> Option<Vec<u8>> {
+pub(crate) fn without_managed_settings(auto_conf: &[u8], managed: Option<&str>) -> Option<Vec<u8>> {
     let kept = without_recovery_and(auto_conf, managed.as_slice());
     (kept.len() != auto_conf.len()).then_some(kept)
 }
@@ -189,17 +189,17 @@ mod tests {
             #primary_slot_name = 'x'\n\
             primary_conninfox = 'x'\n\
             my.text = '\xff'";
-        assert_eq!(without_our_settings(auto_conf, None).as_deref(), Some(&kept[..]));
-        assert_eq!(without_our_settings(kept, None), None);
-        assert_eq!(without_our_settings(b"", Some("work_mem")), None);
-        let without = without_our_settings(b"Work_Mem = '64MB'\nwork_memory = 'x'\n", Some("work_mem"));
+        assert_eq!(without_managed_settings(auto_conf, None).as_deref(), Some(&kept[..]));
+        assert_eq!(without_managed_settings(kept, None), None);
+        assert_eq!(without_managed_settings(b"", Some("work_mem")), None);
+        let without = without_managed_settings(b"Work_Mem = '64MB'\nwork_memory = 'x'\n", Some("work_mem"));
         assert_eq!(without.as_deref(), Some(&b"work_memory = 'x'\n"[..]), "the agent-managed parameter is removed");
     }
 
     proptest! {
         #[test]
         fn garbage_never_panics(bytes in any::<Vec<u8>>()) {
-            let _ = without_our_settings(&bytes, Some("work_mem"));
+            let _ = without_managed_settings(&bytes, Some("work_mem"));
         }
 
         #[test]

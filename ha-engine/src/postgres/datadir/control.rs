@@ -56,7 +56,7 @@ impl ClusterState {
     }
 
     /// Parses the state as `pg_controldata` prints it.
-    pub(crate) fn from_words(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         match text {
             "shut down" => Self::ShutDown,
             "shut down in recovery" => Self::ShutDownInRecovery,

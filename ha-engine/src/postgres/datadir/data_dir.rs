@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::layout::{self, LABEL, LOST_AND_FOUND, beside, without_trailing_slash};
+use super::layout::{self, LABEL, LOST_AND_FOUND, sibling_path, without_trailing_slash};
 pub(crate) use super::layout::{file_mode, has_label_of_copy, has_recovery_file, is_empty, lacks_control_file};
 use super::markers;
 pub(crate) use super::version::major_version;
@@ -57,7 +57,7 @@ fn has_our_label(data_dir: &Path) -> bool {
 /// # Errors
 ///
 /// The sync failed.
-pub(crate) fn secure_label(data_dir: &Path) -> io::Result<bool> {
+pub(crate) fn sync_label(data_dir: &Path) -> io::Result<bool> {
     if !has_our_label(data_dir) {
         return Ok(false);
     }
@@ -157,7 +157,7 @@ fn rename_target(link: &Path, target: &Path) -> io::Result<()> {
 }
 
 fn failed_name(path: &Path) -> PathBuf {
-    beside(path, "failed")
+    sibling_path(path, "failed")
 }
 
 #[cfg(test)]

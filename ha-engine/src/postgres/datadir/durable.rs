@@ -17,7 +17,7 @@ pub(crate) fn write(target: &Path, content: &[u8], mode: &Permissions) -> io::Re
 }
 
 /// Adds the file's path to an error.
-pub(crate) fn about(path: &Path, error: &io::Error) -> io::Error {
+pub(crate) fn error_with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn is_base_backup(data_dir: &Path) -> bool {
 }
 
 /// Returns `path` with `.extension` appended.
-pub(crate) fn beside(path: &Path, extension: &str) -> PathBuf {
+pub(crate) fn sibling_path(path: &Path, extension: &str) -> PathBuf {
     let mut name = without_trailing_slash(path).into_os_string();
     name.push(".");
     name.push(extension);

@@ -17,7 +17,7 @@ use crate::types::wal::is_segment;
 
 /// Returns the two directories that can hold the links. The first survives a rewind, but may be on another file system.
 fn directories(data_dir: &Path) -> [PathBuf; 2] {
-    [layout::beside(data_dir, "unarchived"), data_dir.join("pg_wal/quorate.unarchived")]
+    [layout::sibling_path(data_dir, "unarchived"), data_dir.join("pg_wal/quorate.unarchived")]
 }
 
 pub(crate) fn names(data_dir: &Path) -> BTreeSet<String> {
@@ -31,7 +31,7 @@ pub(crate) fn pin(data_dir: &Path, segments: &[String]) -> io::Result<()> {
     }
     // This fails unless the directory is empty.
     let _ = fs::remove_dir(&outside);
-    link_all(data_dir, segments, &inside).map_err(|error| durable::about(&inside, &error))
+    link_all(data_dir, segments, &inside).map_err(|error| durable::error_with_path(&inside, &error))
 }
 
 fn link_all(data_dir: &Path, segments: &[String], directory: &Path) -> io::Result<()> {
@@ -83,7 +83,7 @@ pub(crate) fn restore(data_dir: &Path, name: &str, segments: Segments) -> io::Re
     // A primary's checkpoint keeps a deferred file, whereas its archiver would delete a `.ready` file whose segment is still missing.
     wal::mark(data_dir, name, Status::Deferred)?;
     match fs::hard_link(&pinned, data_dir.join("pg_wal").join(name)) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(durable::about(&pinned, &error)),
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(durable::error_with_path(&pinned, &error)),
         _ => File::open(data_dir.join("pg_wal"))?.sync_all()?,
     }
     wal::mark(data_dir, name, Status::Ready)

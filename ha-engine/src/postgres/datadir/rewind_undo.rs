@@ -22,7 +22,7 @@ const LENGTHS: &str = "lengths.json";
 const CONTROL: &str = "pg_control";
 
 fn directory(data_dir: &Path) -> PathBuf {
-    layout::beside(data_dir, "rewind-undo")
+    layout::sibling_path(data_dir, "rewind-undo")
 }
 
 pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {

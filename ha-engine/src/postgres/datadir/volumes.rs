@@ -226,7 +226,7 @@ pub(crate) fn clear(data_dir: &Path, major: Option<u32>) -> io::Result<()> {
 
 /// Returns an entry that would block a base backup: a non-empty `lost+found` in the data directory or in `targets`, or an entry in
 /// `targets` that is not this node's. `pg_basebackup` needs empty directories.
-pub(crate) fn obstacle(data_dir: &Path, targets: &[(Kind, PathBuf)]) -> Option<PathBuf> {
+pub(crate) fn blocking_entry(data_dir: &Path, targets: &[(Kind, PathBuf)]) -> Option<PathBuf> {
     // The only way to find out whether an unreadable directory is empty is to try to remove it.
     let all: Vec<PathBuf> = targets.iter().map(|(_, path)| path.clone()).chain([data_dir.to_owned()]).collect();
     let removed = remove_empty_lost_and_found(&all);

@@ -18,7 +18,7 @@ pub(crate) struct Segments(u64);
 
 impl Segments {
     /// PostgreSQL's default.
-    pub(crate) const USUAL: Self = Self(16 << 20);
+    pub(crate) const DEFAULT: Self = Self(16 << 20);
 
     pub(crate) fn of(control: &ControlData) -> Option<Self> {
         Self::of_size(control.value("Bytes per WAL segment")?.parse().ok()?)
@@ -70,7 +70,7 @@ pub(crate) fn timeline_of(name: &str) -> Option<u32> {
 }
 
 pub(super) fn list(directory: &Path) -> io::Result<impl Iterator<Item = String> + use<>> {
-    let entries = fs::read_dir(directory).map_err(|error| durable::about(directory, &error))?;
+    let entries = fs::read_dir(directory).map_err(|error| durable::error_with_path(directory, &error))?;
     Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()))
 }
 
@@ -122,9 +122,9 @@ pub(crate) fn mark(data_dir: &Path, name: &str, status: Status) -> io::Result<()
     let path = status_file(data_dir, name, status);
     if !had_status {
         let created = OpenOptions::new().create(true).append(true).mode(layout::file_mode(data_dir).mode()).open(&path);
-        created.map_err(|error| durable::about(&path, &error))?;
+        created.map_err(|error| durable::error_with_path(&path, &error))?;
     }
-    layout::sync_directory(&path).map_err(|error| durable::about(&path, &error))
+    layout::sync_directory(&path).map_err(|error| durable::error_with_path(&path, &error))
 }
 
 /// Changes the status of the file `name`. Returns `false` if the status was not `from`: the archiver may have just archived the file.
@@ -133,7 +133,7 @@ pub(crate) fn change_status(data_dir: &Path, name: &str, from: Status, to: Statu
     match fs::rename(status_file(data_dir, name, from), &path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(durable::about(&path, &error)),
+        Err(error) => Err(durable::error_with_path(&path, &error)),
     }
 }
 
@@ -141,7 +141,7 @@ pub(crate) fn change_status(data_dir: &Path, name: &str, from: Status, to: Statu
 pub(crate) fn install(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     mark(data_dir, name, Status::Done)?;
     let path = data_dir.join("pg_wal").join(name);
-    durable::write(&path, content, &layout::file_mode(data_dir)).map_err(|error| durable::about(&path, &error))
+    durable::write(&path, content, &layout::file_mode(data_dir)).map_err(|error| durable::error_with_path(&path, &error))
 }
 
 /// Parses the timeline and position from a line of a backup label or backup history file, such as
@@ -170,7 +170,7 @@ mod tests {
             assert_eq!((segments.name(10, number).as_str(), segments.parse(name)), (name, Some((10, number))));
         }
         assert_eq!([0, 3 << 20, 1 << 31].map(Segments::of_size), [None; 3]);
-        assert_eq!(Segments::USUAL.parse("000000010000000000000004.partial"), None);
+        assert_eq!(Segments::DEFAULT.parse("000000010000000000000004.partial"), None);
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
     proptest! {
         #[test]
         fn garbage_never_panics(text in any::<String>(), name in "[0-9A-Fé]{20,24}") {
-            let _ = (backup_position(&format!("START WAL LOCATION: 0/1 (file {text}"), "START"), Segments::USUAL.parse(&name));
+            let _ = (backup_position(&format!("START WAL LOCATION: 0/1 (file {text}"), "START"), Segments::DEFAULT.parse(&name));
             let _ = Segments::of_size(1 << 20).map(|segments| segments.parse(&"F".repeat(24)));
         }
     }

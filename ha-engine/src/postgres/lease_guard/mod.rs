@@ -31,7 +31,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::process::GuardCleanup as Relief;
 pub use self::process::{GuardCleanup, GuardProcess, ROLE, resume};
-use self::watch::{Guard, MERCY};
+use self::watch::{Guard, SIGQUIT_GRACE};
 
 /// The line that the guard writes to its socket when it is ready and locked in memory.
 const LOCKED: &str = "locked";
@@ -59,7 +59,7 @@ pub fn run(generation: u64, data_dir: PathBuf) -> std::io::Result<()> {
     // If the agent has already exited, the main loop detects that.
     let _ = writeln!(agent, "{locked}");
     static CLOCK: BootClock = BootClock;
-    Guard { clock: &CLOCK, record, agent, generation, data_dir, mercy: MERCY, say }.watch();
+    Guard { clock: &CLOCK, record, agent, generation, data_dir, sigquit_grace: SIGQUIT_GRACE, log: log_error }.watch();
     Ok(())
 }
 
@@ -85,6 +85,6 @@ fn lock_memory() -> nix::Result<()> {
 }
 
 /// Writes to stderr, because the agent may be unable to log.
-fn say(text: &str) {
+fn log_error(text: &str) {
     let _ = writeln!(std::io::stderr(), "{} ERROR: lease guard: {text}", jiff::Timestamp::now());
 }

@@ -14,7 +14,7 @@ use dcs_core::{Clock, Moment};
 
 use super::LOCKED;
 use super::promises::PromiseFile;
-use super::record::{self, Named, Record};
+use super::record::{self, ProcessIdentity, Record};
 use crate::ports::{Hold, LeaseGuard};
 use crate::postgres::locked;
 use crate::postgres::process::postmaster::Process;
@@ -40,7 +40,7 @@ pub struct GuardProcess {
     /// The deadline that was in the record when this agent opened it.
     inherited_deadline: Option<Moment>,
     /// The most recently observed postmaster, and its unique process identity.
-    cached_postmaster: Arc<Mutex<Option<(Observed, Named)>>>,
+    cached_postmaster: Arc<Mutex<Option<(Observed, ProcessIdentity)>>>,
     /// The record that this agent wrote last.
     last_written: Arc<Mutex<Option<Record>>>,
     running: Arc<Mutex<Option<Running>>>,
@@ -161,7 +161,7 @@ impl GuardProcess {
     }
 
     /// Returns the unique identity of the observed postmaster, or `None` if it has exited. The result is cached.
-    fn identify(&self, observed: Observed) -> Option<Named> {
+    fn identify(&self, observed: Observed) -> Option<ProcessIdentity> {
         let mut cached_postmaster = locked(&self.cached_postmaster);
         if let Some((known, identity)) = *cached_postmaster
             && known == observed
@@ -170,7 +170,7 @@ impl GuardProcess {
         }
         let (pid, _) = observed;
         let process = Process::of(pid).filter(|_| server_processes::is_server(pid))?;
-        let identity = Named { pid, start_ticks: process.start_ticks() };
+        let identity = ProcessIdentity { pid, start_ticks: process.start_ticks() };
         *cached_postmaster = Some((observed, identity));
         Some(identity)
     }

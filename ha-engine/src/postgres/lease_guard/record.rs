@@ -19,7 +19,7 @@ use nix::fcntl::OFlag;
 use nix::unistd::Uid;
 
 use super::location;
-use crate::postgres::datadir::layout::beside;
+use crate::postgres::datadir::layout::sibling_path;
 use crate::postgres::process::postmaster::Process;
 
 /// The first bytes of every record.
@@ -33,7 +33,7 @@ const PREFIX: &str = "quorate-lease-guard.";
 
 /// A unique process identity: a pid can be reused, but not with the same start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Named {
+pub(super) struct ProcessIdentity {
     pub(super) pid: i32,
     /// The start time in clock ticks since boot.
     pub(super) start_ticks: u64,
@@ -47,7 +47,7 @@ pub(super) struct Record {
     /// When PostgreSQL must be stopped, on the boot clock. `None` disarms the guard.
     pub(super) until: Option<Moment>,
     /// The postmaster, if it is known.
-    pub(super) postmaster: Option<Named>,
+    pub(super) postmaster: Option<ProcessIdentity>,
 }
 
 impl Record {
@@ -74,7 +74,7 @@ impl Record {
         }
         let until = (nanoseconds != 0).then(|| Moment::from_origin(Duration::from_nanos(nanoseconds)));
         let pid = i32::try_from(pid).ok().filter(|pid| *pid > 0);
-        Some(Self { generation, until, postmaster: pid.map(|pid| Named { pid, start_ticks }) })
+        Some(Self { generation, until, postmaster: pid.map(|pid| ProcessIdentity { pid, start_ticks }) })
     }
 
     pub(super) fn read(file: &File) -> Option<Self> {
@@ -117,14 +117,14 @@ fn plain_path(data_dir: &Path) -> PathBuf {
 }
 
 fn owner_link(path: &Path) -> PathBuf {
-    beside(path, "owner")
+    sibling_path(path, "owner")
 }
 
 /// Returns the path of this user's record for `data_dir`.
 pub(super) fn path_of(data_dir: &Path) -> PathBuf {
     let plain = plain_path(data_dir);
     let Some(location) = location::of(data_dir) else { return plain };
-    let own = beside(&plain, &format!("{:016x}", hash(&location)));
+    let own = sibling_path(&plain, &format!("{:016x}", hash(&location)));
     // The link may refer to this same directory, as it was before it moved to another volume.
     let is_taken = std::fs::read_link(owner_link(&plain)).is_ok_and(|owner| owner != location) && !guards_server_of(&plain, data_dir);
     if is_taken || own.exists() { own } else { plain }
@@ -133,7 +133,8 @@ pub(super) fn path_of(data_dir: &Path) -> PathBuf {
 fn guards_server_of(path: &Path, data_dir: &Path) -> bool {
     let file = OpenOptions::new().read(true).custom_flags((OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits()).open(path);
     let named = file.ok().and_then(|file| Record::read(&file)?.postmaster);
-    named.is_some() && named == Process::owner_of(data_dir).map(|server| Named { pid: server.pid(), start_ticks: server.start_ticks() })
+    named.is_some()
+        && named == Process::owner_of(data_dir).map(|server| ProcessIdentity { pid: server.pid(), start_ticks: server.start_ticks() })
 }
 
 /// Removes the record at `path` and its owner link, so that another directory can use the name.
@@ -187,7 +188,7 @@ mod tests {
     fn record() -> impl Strategy<Value = Record> {
         let until = proptest::option::of(1..u64::MAX).prop_map(|nanos| nanos.map(|nanos| Moment::from_origin(Duration::from_nanos(nanos))));
         let postmaster = proptest::option::of((1..i32::MAX, any::<u64>()));
-        let named = postmaster.prop_map(|named| named.map(|(pid, start_ticks)| Named { pid, start_ticks }));
+        let named = postmaster.prop_map(|named| named.map(|(pid, start_ticks)| ProcessIdentity { pid, start_ticks }));
         (any::<u64>(), until, named).prop_map(|(generation, until, postmaster)| Record { generation, until, postmaster })
     }
 
@@ -250,7 +251,7 @@ mod tests {
         let fields = [3, 5_000_000_000, 4321, 99, 0xd6ad_bd5d].map(u64::to_le_bytes);
         let bytes: [u8; 48] = [b"QUORATE1", fields.as_flattened()].concat().try_into().unwrap();
         let until = Some(Moment::from_origin(Duration::from_secs(5)));
-        let record = Record { generation: 3, until, postmaster: Some(Named { pid: 4321, start_ticks: 99 }) };
+        let record = Record { generation: 3, until, postmaster: Some(ProcessIdentity { pid: 4321, start_ticks: 99 }) };
         assert_eq!((Record::from_bytes(&bytes), record.to_bytes()), (Some(record), bytes));
     }
 }

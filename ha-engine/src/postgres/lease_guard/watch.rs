@@ -19,15 +19,15 @@ use dcs_core::{Clock, Moment};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 
-use super::record::{Named, Record};
+use super::record::{ProcessIdentity, Record};
 use crate::postgres::process::postmaster::Process;
 use crate::postgres::process::{processes, server_processes};
 
 /// The longest wait between reads of the boot clock and the record.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a postmaster has to exit after SIGQUIT. Its children exit immediately.
-pub(super) const MERCY: Duration = Duration::from_millis(350);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+pub(super) const SIGQUIT_GRACE: Duration = Duration::from_millis(350);
+const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state of the guard process.
 #[derive(Debug)]
@@ -40,9 +40,9 @@ pub(super) struct Guard<A> {
     pub(super) generation: u64,
     pub(super) data_dir: PathBuf,
     /// How long a postmaster has to exit after SIGQUIT.
-    pub(super) mercy: Duration,
+    pub(super) sigquit_grace: Duration,
     /// Logs the guard's actions.
-    pub(super) say: fn(&str),
+    pub(super) log: fn(&str),
 }
 
 /// Waits for `timeout` or until `agent` exits. Returns whether the agent has exited.
@@ -59,7 +59,7 @@ impl<A: AsFd> Guard<A> {
     /// Runs until there is nothing left to guard.
     pub(super) fn watch(self) {
         let mut agent = Some(&self.agent);
-        let mut known: Option<(Named, Process)> = None;
+        let mut known: Option<(ProcessIdentity, Process)> = None;
         let mut current = Record { generation: self.generation, until: None, postmaster: None };
         loop {
             // An incomplete record means that a write is in progress. The previous record applies meanwhile.
@@ -77,14 +77,14 @@ impl<A: AsFd> Guard<A> {
             let now = self.clock.now();
             let timeout = match current.until {
                 None if agent.is_none() => return,
-                None => LOOK,
-                Some(until) if now < until => (until - now).min(LOOK),
+                None => POLL_INTERVAL,
+                Some(until) if now < until => (until - now).min(POLL_INTERVAL),
                 Some(until) => {
                     let stopped_any = self.stop(known.as_ref().map(|(_, process)| process), until);
                     if agent.is_none() && !stopped_any {
                         return;
                     }
-                    if stopped_any { LOOK_AGAIN } else { LOOK }
+                    if stopped_any { SHORT_POLL_INTERVAL } else { POLL_INTERVAL }
                 }
             };
             if wait(agent, timeout) {
@@ -109,7 +109,7 @@ impl<A: AsFd> Guard<A> {
             }
             None if !found.is_empty() => {
                 server_processes::kill_all(&found);
-                (self.say)(&format!("the leader lease has ended: killed {} PostgreSQL processes that had no postmaster", found.len()));
+                (self.log)(&format!("the leader lease has ended: killed {} PostgreSQL processes that had no postmaster", found.len()));
                 true
             }
             _ => false,
@@ -123,15 +123,15 @@ impl<A: AsFd> Guard<A> {
         let begin = self.clock.now();
         let mut outcome = "stopped";
         while process.is_alive() {
-            if self.clock.now() - begin >= self.mercy {
+            if self.clock.now() - begin >= self.sigquit_grace {
                 processes::kill_tree(pid);
                 outcome = "killed with its children";
                 break;
             }
-            wait(None::<&A>, LOOK_AGAIN);
+            wait(None::<&A>, SHORT_POLL_INTERVAL);
         }
         // Log last: the write may block on a hung disk or a full pipe.
-        (self.say)(&format!(
+        (self.log)(&format!(
             "the leader lock could not be renewed in time, and the agent does not react: PostgreSQL (postmaster {pid}) was {outcome} \
              before another node can be promoted"
         ));

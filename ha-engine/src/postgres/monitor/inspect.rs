@@ -44,7 +44,7 @@ pub fn connection_keywords(text: &str) -> Option<BTreeMap<String, String>> {
 
 /// Whether libpq of the given `version` supports `keyword`.
 pub fn is_known_to(keyword: &str, version: u32) -> bool {
-    crate::postgres::client::conninfo::since(keyword) <= version
+    crate::postgres::client::conninfo::first_version_with(keyword) <= version
 }
 
 /// Connects with libpq's `keywords` and reads the server's configuration.

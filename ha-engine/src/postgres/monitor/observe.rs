@@ -15,14 +15,14 @@ use crate::postgres::datadir::markers;
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::postmaster::Process;
 use crate::postgres::process::runner::{Program, RunError};
-use crate::postgres::state::Pending;
+use crate::postgres::state::PendingCallback;
 use crate::postgres::timeline::history;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::{DataDir, Monitor, Postmaster, ServerObservation, SlotObservation};
 use crate::types::server::{ControlData, OperationFailed};
 
 /// Timeout for one monitoring query. The server itself cancels it after 2 s.
-pub(crate) const MONITOR: Duration = Duration::from_secs(3);
+pub(crate) const MONITOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl LocalPostgres {
     pub(crate) async fn observe_server(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
@@ -139,7 +139,7 @@ impl LocalPostgres {
     /// Whether an agent was killed here during a bootstrap. Returns `false` if the disk does not respond in time.
     async fn has_interrupted_bootstrap(&self, system_id: Option<SystemId>, deadline: Deadline) -> bool {
         let path = self.data_dir();
-        let read = blocking(move || markers::bootstrap::is_here(&path, system_id.as_ref()));
+        let read = blocking(move || markers::bootstrap::is_unfinished(&path, system_id.as_ref()));
         deadline.bound("the data directory", read).await.unwrap_or(false)
     }
 
@@ -160,7 +160,7 @@ impl LocalPostgres {
     async fn monitor_with_retry(&self, with_slots: bool, deadline: Deadline) -> (Monitor, Option<Vec<SlotObservation>>) {
         let mut failure = None;
         for _ in 0..2 {
-            match self.ask_monitor(with_slots, deadline).await {
+            match self.query_monitor(with_slots, deadline).await {
                 Ok(response) => return response,
                 Err(error) => {
                     tracing::debug!("Retry got exception: {error}");
@@ -187,7 +187,7 @@ impl LocalPostgres {
                     return (Monitor::NotAsked, None);
                 }
                 // The postmaster died during this observation. The next observation reports that.
-                Readiness::Silent if self.cached().postmaster.as_ref().is_none_or(|process| !process.is_alive()) => {
+                Readiness::NoResponse if self.cached().postmaster.as_ref().is_none_or(|process| !process.is_alive()) => {
                     return (Monitor::Failed, None);
                 }
                 _ => {}
@@ -198,7 +198,7 @@ impl LocalPostgres {
     }
 
     /// Runs the monitoring query once.
-    pub(crate) async fn ask_monitor(
+    pub(crate) async fn query_monitor(
         &self,
         with_slots: bool,
         deadline: Deadline,
@@ -207,7 +207,7 @@ impl LocalPostgres {
             return Err(SqlError::Lost("the version of the data directory is unknown".to_owned()));
         };
         let sql = query::monitor_sql(major, self.role() == Role::StandbyLeader, with_slots);
-        let (rows, version) = self.heartbeat.query(&self.target(), &sql, deadline.at_most(MONITOR)).await?;
+        let (rows, version) = self.heartbeat.query(&self.target(), &sql, deadline.at_most(MONITOR_TIMEOUT)).await?;
         self.cached().running_version = Some(version);
         let row = rows.first().ok_or_else(|| SqlError::Lost("the monitoring query returned no rows".to_owned()))?;
         Ok(query::read_monitor(row, with_slots))
@@ -217,7 +217,7 @@ impl LocalPostgres {
     fn is_data_dir_being_written(&self) -> bool {
         match self.server_state() {
             // The first start reads the control file before it changes the state.
-            ServerState::InitializingNewCluster | ServerState::RunningCustomBootstrap => !self.cached().start_under_way,
+            ServerState::InitializingNewCluster | ServerState::RunningCustomBootstrap => !self.cached().start_in_progress,
             state => state == ServerState::CreatingReplica,
         }
     }
@@ -232,7 +232,7 @@ impl LocalPostgres {
 
     /// Whether the control file is unreadable or fails `test`. Returns `false` after a timeout, which proves neither.
     pub(crate) async fn control_file_fails(&self, test: impl FnOnce(ControlData) -> bool) -> bool {
-        let deadline = Deadline::after(PROGRAM);
+        let deadline = Deadline::after(PROGRAM_TIMEOUT);
         self.read_control_data(deadline).await.map_or_else(|_| !deadline.has_passed(), |data| !test(data))
     }
 
@@ -255,8 +255,8 @@ impl LocalPostgres {
             Some(works) => works,
             None => {
                 let help = Program::new(self.program("pg_rewind")).arg("--help");
-                let ended = help.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
-                let works = ended.map_or_else(|error| matches!(error, RunError::Late(_)), |done| done.success());
+                let ended = help.run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await;
+                let works = ended.map_or_else(|error| matches!(error, RunError::TimedOut(_)), |done| done.success());
                 self.cached().rewind_program = Some(works);
                 works
             }
@@ -275,12 +275,12 @@ impl LocalPostgres {
             return true;
         };
         let (path, postmaster) = (self.data_dir(), process.clone());
-        let is_promoting = role != Role::Primary && blocking(move || markers::promotion::names(&path, &postmaster)).await;
+        let is_promoting = role != Role::Primary && blocking(move || markers::promotion::belongs_to(&path, &postmaster)).await;
         self.state.send_modify(|local| local.role = if is_promoting { Role::Promoted } else { role });
         {
             let mut cached = self.cached();
             // Adopting a server is not a start: no callback runs or is counted.
-            cached.pending = Pending::Nothing;
+            cached.pending = PendingCallback::Suppressed;
             cached.reload_after_adoption = true;
         }
         self.enter(ServerState::Starting);
@@ -290,14 +290,14 @@ impl LocalPostgres {
         }
         // A primary that is slow or recovering must keep its `synchronous_standby_names`. A standby may need new settings to start.
         let unread = role == Role::Primary && self.server_state().is_starting();
-        self.cached().unread = unread;
+        self.cached().parameters_unread = unread;
         !unread
     }
 
     /// Adopts the parameter values of a running server. Returns `false` if they cannot be read.
     async fn take_over_running_server(&self, deadline: Deadline) -> bool {
-        self.cached().unread = true;
-        let role = match self.ask_monitor(false, deadline).await {
+        self.cached().parameters_unread = true;
+        let role = match self.query_monitor(false, deadline).await {
             Ok((Monitor::Primary(_), _)) => Role::Primary,
             Ok(_) if self.role() == Role::Promoted => Role::Promoted,
             Ok(_) => Role::Replica,
@@ -307,7 +307,7 @@ impl LocalPostgres {
             }
         };
         self.state.send_modify(|local| local.role = role);
-        let configured = self.take_settings_of_role().await;
+        let configured = self.switch_to_role_settings().await;
         if let Err(error) = self.load_running_parameters(role, deadline).await {
             // Writing the configuration files now would lose the server's current values.
             tracing::warn!("could not read the parameters of the already running server: {error}");

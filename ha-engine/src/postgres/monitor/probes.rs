@@ -25,7 +25,7 @@ use self::activity::Activity;
 use self::login::Login;
 use crate::health::{Probe, Probes, Stage};
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{Place, Row, SqlError, Target};
+use crate::postgres::client::connection::{HostAddress, Row, SqlError, Target};
 use crate::postgres::client::session::Session;
 use crate::postgres::locked;
 
@@ -234,10 +234,10 @@ async fn connect(target: Target) -> Probe {
     let attempt = async {
         let port = target.port;
         // Only the search for the default socket reads the disk.
-        let places = if target.hosts.is_empty() { crate::postgres::blocking(move || target.places()).await } else { target.places() };
+        let places = if target.hosts.is_empty() { crate::postgres::blocking(move || target.addresses()).await } else { target.addresses() };
         match places.into_iter().next() {
-            Some(Place::Host(host)) => close_and_await_eof(names::connect(&host, port).await?).await,
-            Some(Place::Socket(directory)) => {
+            Some(HostAddress::Host(host)) => close_and_await_eof(names::connect(&host, port).await?).await,
+            Some(HostAddress::Socket(directory)) => {
                 close_and_await_eof(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await
             }
             None => Ok(()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use dcs_core::model::ServerState;
 
-use super::observe::MONITOR;
+use super::observe::MONITOR_TIMEOUT;
 use super::query;
 use crate::postgres::client::connection::SqlError;
 use crate::postgres::{LocalPostgres, locked};
@@ -61,8 +61,8 @@ impl LocalPostgres {
             Err(error) if error.leaves_open_sessions(began.elapsed()) => {
                 // Only the wait may time out. Dropping the query would close the connection, and the HA loop could not open another.
                 let (session, sql) = (Arc::clone(&self.heartbeat), sql.clone());
-                let query_task = tokio::spawn(async move { session.query(&target, &sql, Deadline::after(MONITOR)).await });
-                deadline.bound("the loop's connection", query_task).await.ok().and_then(Result::ok).unwrap_or(Err(SqlError::Late))
+                let query_task = tokio::spawn(async move { session.query(&target, &sql, Deadline::after(MONITOR_TIMEOUT)).await });
+                deadline.bound("the loop's connection", query_task).await.ok().and_then(Result::ok).unwrap_or(Err(SqlError::TimedOut))
             }
             response => response,
         };

@@ -11,7 +11,7 @@ use crate::postgres::client::connection::{Connection, Row, SHORT_OPTIONS, SqlErr
 use crate::postgres::client::session::Work;
 use crate::postgres::config::parameters::Parameters;
 use crate::postgres::datadir::markers::indexes::{self, Entry};
-use crate::postgres::state::DatabaseNeeds;
+use crate::postgres::state::DatabaseDependencies;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::settings::value::bool_word;
 use crate::settings::{by_role, is_ignored_slot};
@@ -151,7 +151,7 @@ impl LocalPostgres {
         names: &BTreeMap<String, Database>,
         outdated: &[Entry],
         deadline: Deadline,
-    ) -> BTreeMap<String, (Instant, Option<DatabaseNeeds>)> {
+    ) -> BTreeMap<String, (Instant, Option<DatabaseDependencies>)> {
         let mut known = self.cached().databases.clone();
         let (own, last_start) = (self.target(), deadline.at_most(VISIT_TIME_LIMIT));
         known.retain(|name, _| names.contains_key(name));
@@ -173,7 +173,7 @@ impl LocalPostgres {
                 Err(SqlError::Connect { code: Some(code), reason: error, .. } | SqlError::Refused { code, message: error })
                     if code == INVALID_PARAMETER || error.contains("locale") =>
                 {
-                    Some(DatabaseNeeds { locale_error: Some(error), ..DatabaseNeeds::default() })
+                    Some(DatabaseDependencies { locale_error: Some(error), ..DatabaseDependencies::default() })
                 }
                 outcome => outcome.ok(),
             };
@@ -187,13 +187,13 @@ impl LocalPostgres {
     }
 }
 
-async fn needs(session: &mut Connection, database: &str, outdated: &[Entry], deadline: Deadline) -> Result<DatabaseNeeds, SqlError> {
+async fn needs(session: &mut Connection, database: &str, outdated: &[Entry], deadline: Deadline) -> Result<DatabaseDependencies, SqlError> {
     let libraries = session.query(LIBRARIES, deadline).await?.iter().map(|row| text(row, 0)).collect();
     let in_use = collations::in_use(session, deadline).await?;
     let mut rebuilds = Vec::from_iter(in_use.iter().filter_map(|collation| collation.mismatch(database)));
-    rebuilds.extend(stale_indexes::among(outdated, session, deadline).await?.iter().map(|index| index.rebuild(database)));
+    rebuilds.extend(stale_indexes::find_stale(outdated, session, deadline).await?.iter().map(|index| index.rebuild(database)));
     let collations = in_use.into_iter().filter_map(|collation| Some((collation.name, collation.actual?))).collect();
-    Ok(DatabaseNeeds { libraries, collations, locale_error: None, rebuilds })
+    Ok(DatabaseDependencies { libraries, collations, locale_error: None, rebuilds })
 }
 
 fn hba_rule(row: &Row) -> HbaRule {

@@ -21,7 +21,7 @@ pub(crate) use self::programs::why_unusable;
 use self::trial::{Failure, Trial};
 use super::config::files::Paths;
 use super::config::parameters::{self, Parameters, SyncNames};
-use super::{LocalPostgres, blocking, locked, program_of, shown};
+use super::{LocalPostgres, blocking, locked, path_text, program_of};
 use crate::settings::{EffectiveSettings, PostgresSettings, by_role};
 use crate::types::preflight::{Fault, Preflight};
 
@@ -66,7 +66,7 @@ impl LocalPostgres {
         libraries: &[String],
     ) -> Result<(), String> {
         let paths = self.paths();
-        let files = [("hba_file", &paths.pg_hba), ("ident_file", &paths.pg_ident)].map(|(name, path)| (name, shown(path)));
+        let files = [("hba_file", &paths.pg_hba), ("ident_file", &paths.pg_ident)].map(|(name, path)| (name, path_text(path)));
         let candidate: Parameters = files.iter().map(|(name, path)| (*name, path.as_str())).chain(parameters.iter()).collect();
         let tried = async {
             let trial = Trial::of_candidate(postgres, paths, &candidate).await?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use nix::unistd::{AccessFlags, access};
 
 use crate::postgres::config::parameters::Parameters;
-use crate::postgres::{program_of, shown};
+use crate::postgres::{path_text, program_of};
 use crate::settings::{CommandLine, EffectiveSettings, ReplicaMethod, shell_words};
 use crate::types::preflight::{Fault, Preflight};
 
@@ -44,7 +44,7 @@ pub(super) fn check(settings: &EffectiveSettings, values: &Parameters) -> Prefli
         Err(Problem::Unresolved) => found.unchecked.push(format!("the programs of `{setting}`, which only running it would show")),
     };
     let here = Path::new("");
-    let binary = |name| check_executable(&shown(&program_of(postgresql, name)), here);
+    let binary = |name| check_executable(&path_text(&program_of(postgresql, name)), here);
     let command = |line: &CommandLine| check_argv(&[std::slice::from_ref(&line.program), &line.arguments].concat(), here);
     for name in ["postgres", "pg_controldata"] {
         note(Fault::Start, name, binary(name));

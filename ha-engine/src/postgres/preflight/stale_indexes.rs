@@ -29,7 +29,7 @@ pub(crate) struct StaleIndex {
 }
 
 /// Returns the indexes among `entries` that are still stale in the session's database. The query locks no table.
-pub(crate) async fn among(entries: &[Entry], session: &mut Connection, deadline: Deadline) -> Result<Vec<StaleIndex>, SqlError> {
+pub(crate) async fn find_stale(entries: &[Entry], session: &mut Connection, deadline: Deadline) -> Result<Vec<StaleIndex>, SqlError> {
     if entries.is_empty() {
         return Ok(Vec::new());
     }

@@ -20,7 +20,7 @@ use crate::postgres::config::files::Paths;
 use crate::postgres::config::parameters::{self, Parameters};
 use crate::postgres::config::render::{self, PostgresqlConf};
 use crate::postgres::process::runner::{Finished, Program};
-use crate::postgres::{blocking, shown};
+use crate::postgres::{blocking, path_text};
 
 /// The keys under which a candidate configuration stores the contents of the access files.
 pub(crate) const HBA: &str = "pg_hba";
@@ -101,8 +101,8 @@ impl Trial {
                 None => paths.postgresql_conf.clone(),
             };
             // A `data_directory` in the configuration would override `-D`.
-            let data = shown(&scratch.path().join("data"));
-            options.extend([format!("-D{data}"), format!("--data_directory={data}"), format!("--config-file={}", shown(&conf))]);
+            let data = path_text(&scratch.path().join("data"));
+            options.extend([format!("-D{data}"), format!("--data_directory={data}"), format!("--config-file={}", path_text(&conf))]);
             Ok(Self { postgres, data_dir: std::path::absolute(&paths.data_dir)?, options, files: Arc::new((scratch, sibling_files)) })
         });
         prepared.await.map_err(|error: io::Error| Failure::Undecided(format!("cannot prepare a scratch directory: {error}")))
@@ -127,7 +127,7 @@ impl Trial {
             // Relative paths must be resolved against the real data directory.
             for name in TLS_FILES {
                 let path = self.value(name).await?;
-                options.extend((!path.is_empty()).then(|| format!("--{name}={}", shown(&self.data_dir.join(path)))));
+                options.extend((!path.is_empty()).then(|| format!("--{name}={}", path_text(&self.data_dir.join(path)))));
             }
             done = self.run(&options).await?;
         }
@@ -236,8 +236,8 @@ impl Trial {
 
     /// Returns the errors in `log`, with scratch paths replaced by the real file names.
     fn error_summary(&self, log: &str) -> String {
-        let (scratch, sibling_files) = (shown(self.files.0.path()), self.files.1.iter().map(|file| shown(file.path())));
-        let log = log.replace(&format!("{scratch}/data"), &shown(&self.data_dir)).replace(&format!("{scratch}/"), "");
+        let (scratch, sibling_files) = (path_text(self.files.0.path()), self.files.1.iter().map(|file| path_text(file.path())));
+        let log = log.replace(&format!("{scratch}/data"), &path_text(&self.data_dir)).replace(&format!("{scratch}/"), "");
         summarize_log(&sibling_files.fold(log, |log, path| log.replace(&path, path.rsplit('-').next().unwrap_or_default())))
     }
 }
@@ -288,7 +288,7 @@ fn write_candidate(
     sibling_files: &mut Vec<NamedTempFile>,
 ) -> io::Result<PathBuf> {
     for (key, parameter, ours) in [(HBA, "hba_file", &paths.pg_hba), (IDENT, "ident_file", &paths.pg_ident)] {
-        let Some(text) = candidate.remove(key).filter(|_| candidate.get(parameter) == Some(&shown(ours))) else { continue };
+        let Some(text) = candidate.remove(key).filter(|_| candidate.get(parameter) == Some(&path_text(ours))) else { continue };
         let mut path = scratch.join(format!("{key}.conf"));
         if text.contains('@') || text.contains("include") {
             // The file may refer to other files in its directory, so write it next to the real one. Backups skip this prefix.
@@ -299,10 +299,10 @@ fn write_candidate(
         } else {
             fs::write(&path, text)?;
         }
-        candidate.insert(parameter, shown(&path));
+        candidate.insert(parameter, path_text(&path));
     }
     let former = candidate.remove(INCLUDE).filter(|name| *name != paths.include).map(|name| paths.config_dir.join(name));
-    let include = shown(&std::path::absolute(former.unwrap_or_else(|| paths.first_file()))?);
+    let include = path_text(&std::path::absolute(former.unwrap_or_else(|| paths.first_file()))?);
     let parameters: Vec<_> = candidate.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let conf = PostgresqlConf { include: &include, parameters: &parameters, hba_file: None, ident_file: None, recovery: &[] };
     let path = scratch.join("postgresql.conf");

@@ -14,7 +14,7 @@ use crate::postgres::config::files::Paths;
 use crate::postgres::config::parameters::{self, Assembled, Parameters, Substitute, SyncNames};
 use crate::postgres::config::{gucs, hba, render};
 use crate::postgres::state::AccessFiles;
-use crate::postgres::{LocalPostgres, blocking, program_of, shown};
+use crate::postgres::{LocalPostgres, blocking, path_text, program_of};
 use crate::settings::{EffectiveSettings, SyncMode, by_role};
 use crate::types::preflight::Rejection;
 
@@ -46,7 +46,7 @@ impl LocalPostgres {
         found.retain(|substitute| may_fall_back(&substitute.rejection.setting, origin, role, settings));
         // Access files that must not serve as a fallback keep their recorded origin until a start has replaced them.
         if found.len() == count && !matches!(origin, AccessFiles::Copied) {
-            self.own_access_files();
+            self.claim_access_files();
         }
         let former = std::mem::replace(&mut self.cached().substitutes, found.clone());
         for Substitute { rejection, .. } in
@@ -58,7 +58,7 @@ impl LocalPostgres {
     }
 
     /// Records that the access files belong to the current role.
-    pub(crate) fn own_access_files(&self) {
+    pub(crate) fn claim_access_files(&self) {
         let role = by_role::suffix(self.role());
         self.cached().access_files = role.map_or(AccessFiles::Found, AccessFiles::OfRole);
     }
@@ -108,7 +108,7 @@ impl LocalPostgres {
         ];
         for (key, parameter, path, lines, present) in files {
             for parameters in [&mut wanted, &mut installed].into_iter().filter(|parameters| !parameters.contains(parameter)) {
-                parameters.insert(parameter, shown(path));
+                parameters.insert(parameter, path_text(path));
             }
             if let Some(text) = lines.as_deref().filter(|lines| !lines.is_empty()).map(hba::render_lines) {
                 installed.insert(key, present.unwrap_or_else(|| text.clone()));

@@ -7,7 +7,7 @@ use dcs_core::{Deadline, chain};
 
 use super::runner::Program;
 use crate::cancel::Cancel;
-use crate::postgres::{LocalPostgres, PROGRAM};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
@@ -20,7 +20,7 @@ impl LocalPostgres {
         let mut config_file = std::ffi::OsString::from("--config-file=");
         config_file.push(&self.paths().postgresql_conf);
         let program = Program::new(self.program("postgres")).arg("-D").arg(self.data_dir()).args(["-C", name]).arg(config_file);
-        match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await {
+        match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await {
             Ok(done) if done.success() => Some(done.stdout.trim().to_owned()),
             Ok(done) => {
                 tracing::error!("Failed to execute {program}: exit code {}: {}", done.code(), done.stderr.trim());

@@ -12,7 +12,7 @@ use std::time::Duration;
 use dcs_core::Deadline;
 
 use super::processes;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 
 /// The file with the archiver's last error, relative to the data directory. Backups, clones and rewinds omit `pg_stat_tmp`.
 pub(crate) const ARCHIVER_ERROR: &str = "pg_stat_tmp/archiver-error";
@@ -75,7 +75,7 @@ impl LocalPostgres {
             tracing::info!("stopped pgBackRest's archive worker");
         }
         // The wait may time out: a killed worker that hangs in the kernel dies before it runs any more of its own code.
-        let deadline = Deadline::after(PROGRAM);
+        let deadline = Deadline::after(PROGRAM_TIMEOUT);
         while killed.iter().any(processes::is_alive) && !deadline.has_passed() {
             tokio::time::sleep(POLL).await;
         }

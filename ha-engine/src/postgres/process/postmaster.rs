@@ -111,7 +111,7 @@ impl Process {
 
     /// Returns the pid in the pid file if its process exists but is not a running postmaster of this directory. A new postmaster would
     /// mistake that process for a running server, because even an unreaped zombie accepts signals.
-    pub(crate) fn squatter_of(data_dir: &Path) -> Option<i32> {
+    pub(crate) fn unrelated_pid_in_pid_file(data_dir: &Path) -> Option<i32> {
         let file = PidFile::read(data_dir)?;
         let pid = file.pid.checked_abs()?;
         match Self::of(pid) {
@@ -390,7 +390,7 @@ impl Launch {
         if let Some(arenas) = std::env::var_os("PG_MALLOC_ARENA_MAX") {
             command.env_remove("PG_MALLOC_ARENA_MAX").env("MALLOC_ARENA_MAX", arenas);
         }
-        if let Some(pid) = Process::squatter_of(&self.data_dir) {
+        if let Some(pid) = Process::unrelated_pid_in_pid_file(&self.data_dir) {
             // Removing the file instead would race with a manual server start.
             tracing::info!("Telling pg_ctl that it is safe to ignore postmaster.pid for process {pid}");
             command.env("PG_GRANDPARENT_PID", pid.to_string());

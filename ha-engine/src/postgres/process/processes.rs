@@ -161,7 +161,7 @@ pub(crate) fn descendants(pid: i32) -> Vec<Stat> {
 }
 
 /// Returns the number of bytes that `pid` has read and written so far, or `None` if its counters cannot be read.
-pub(crate) fn bytes_moved(pid: i32) -> Option<u64> {
+pub(crate) fn io_bytes(pid: i32) -> Option<u64> {
     let text = read_entry(pid, "io")?;
     let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
     Some(count("rchar:")?.wrapping_add(count("wchar:")?))
@@ -169,7 +169,7 @@ pub(crate) fn bytes_moved(pid: i32) -> Option<u64> {
 
 /// Returns the sum of the write counters of the descendants of `pid`. It includes `write_bytes`, which also advances within one long
 /// system call, such as the single call with which `cp` copies a file.
-pub(crate) fn bytes_written_below(pid: i32) -> u64 {
+pub(crate) fn bytes_written_by_descendants(pid: i32) -> u64 {
     let tables: Vec<String> = descendants(pid).iter().filter_map(|stat| read_entry(stat.pid, "io")).collect();
     let counts = tables.iter().flat_map(|table| table.lines()).filter_map(|line| line.split_once(':'));
     let writes = counts.filter(|(label, _)| matches!(*label, "wchar" | "write_bytes"));
@@ -177,8 +177,8 @@ pub(crate) fn bytes_written_below(pid: i32) -> u64 {
 }
 
 /// Returns [`bytes_moved`] for `pid` and each of its descendants.
-pub(crate) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
-    let of = |pid: i32| Some((pid, bytes_moved(pid)?));
+pub(crate) fn io_bytes_of_tree(pid: i32) -> Option<Vec<(i32, u64)>> {
+    let of = |pid: i32| Some((pid, io_bytes(pid)?));
     let own = of(pid)?;
     let mut all: Vec<(i32, u64)> = descendants(pid).iter().filter_map(|stat| of(stat.pid)).collect();
     all.push(own);

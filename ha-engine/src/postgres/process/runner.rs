@@ -93,7 +93,7 @@ pub(crate) enum RunError {
     Cancelled(String),
     /// The program was terminated because its deadline passed.
     #[error("`{0}` did not end in time")]
-    Late(String),
+    TimedOut(String),
     /// The program was terminated because it made no progress.
     #[error("`{0}` has neither read nor written anything for {1:?} and was ended")]
     Stalled(String, Duration),
@@ -168,7 +168,7 @@ impl Program {
     }
 
     /// Sets the program's standard input, which must fit into a pipe's buffer.
-    pub(crate) fn reading(mut self, input: Secret) -> Self {
+    pub(crate) fn with_stdin(mut self, input: Secret) -> Self {
         self.input = Some(input);
         self
     }
@@ -179,7 +179,7 @@ impl Program {
     }
 
     /// Logs the output line by line while the program runs. By default the output is only captured.
-    pub(crate) fn loud(mut self) -> Self {
+    pub(crate) fn logging_output(mut self) -> Self {
         self.logs_output = true;
         self
     }
@@ -191,14 +191,14 @@ impl Program {
     }
 
     /// Captures up to `bytes` of each stream, for a program whose output is data.
-    pub(crate) fn keeping(mut self, bytes: usize) -> Self {
+    pub(crate) fn capturing_up_to(mut self, bytes: usize) -> Self {
         self.kept_bytes = bytes;
         self
     }
 
     /// Sets the stall timeout: the program is terminated if neither it nor its descendants read or write anything for that long. For work
     /// whose duration is not known in advance.
-    pub(crate) fn patience(mut self, stall_timeout: Duration) -> Self {
+    pub(crate) fn with_stall_timeout(mut self, stall_timeout: Duration) -> Self {
         self.stall_timeout = Some(stall_timeout);
         self
     }
@@ -281,7 +281,7 @@ impl Program {
         let result = tokio::select! {
             ended = ended => match ended {
                 Ok(status) => status.map_err(io),
-                Err(_) => Err(RunError::Late(name.clone())),
+                Err(_) => Err(RunError::TimedOut(name.clone())),
             },
             () = cancelled => Err(RunError::Cancelled(name.clone())),
             stall_timeout = stalled(child_id, self.stall_timeout) => Err(RunError::Stalled(name.clone(), stall_timeout)),
@@ -320,7 +320,9 @@ async fn stalled(pid: Option<i32>, stall_timeout: Option<Duration>) -> Duration 
     let mut last = None;
     let mut unchanged_since = tokio::time::Instant::now();
     loop {
-        let Ok(now) = tokio::task::spawn_blocking(move || processes::traffic(pid)).await else { return std::future::pending().await };
+        let Ok(now) = tokio::task::spawn_blocking(move || processes::io_bytes_of_tree(pid)).await else {
+            return std::future::pending().await;
+        };
         if now.is_none() || now != last {
             (last, unchanged_since) = (now, tokio::time::Instant::now());
         } else if unchanged_since.elapsed() >= stall_timeout {
@@ -503,17 +505,18 @@ mod tests {
     async fn program_is_terminated_at_deadline() {
         let error =
             shell("exec sleep 60").run(&Cancel::never(), Some(Deadline::after(Duration::from_millis(50)))).await.expect_err("a timeout");
-        assert!(matches!(error, RunError::Late(_)), "{error}");
+        assert!(matches!(error, RunError::TimedOut(_)), "{error}");
     }
 
     #[tokio::test]
     async fn stall_timeout_terminates_only_idle_program() {
         let stall_timeout = Duration::from_secs(2);
-        let error = shell("exec sleep 60").patience(stall_timeout).run(&Cancel::never(), None).await.expect_err("the program stalls");
+        let error =
+            shell("exec sleep 60").with_stall_timeout(stall_timeout).run(&Cancel::never(), None).await.expect_err("the program stalls");
         assert!(matches!(error, RunError::Stalled(..)), "{error}");
         // Occasional writes by a descendant count as progress, even if the run takes longer than the stall timeout.
         let script = "(for i in $(seq 25); do sleep 0.1; echo $i; done); echo done";
-        let done = shell(script).patience(stall_timeout).run(&Cancel::never(), None).await.expect("the program makes progress");
+        let done = shell(script).with_stall_timeout(stall_timeout).run(&Cancel::never(), None).await.expect("the program makes progress");
         assert!(done.success() && done.stdout.ends_with("done\n"), "{}", done.stdout);
     }
 

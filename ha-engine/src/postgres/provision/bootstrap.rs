@@ -9,14 +9,14 @@ use dcs_core::model::ServerState;
 use dcs_core::{Deadline, chain};
 
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, SqlError};
+use crate::postgres::client::connection::{Connection, NO_TIMEOUT_OPTIONS, SqlError};
 use crate::postgres::config::{files, recovery};
 use crate::postgres::datadir::markers::{self, Marker};
 use crate::postgres::process::options::{self, MethodContext};
 use crate::postgres::process::runner::Program;
 use crate::postgres::server::start::{Callback, Start};
 use crate::postgres::state::Stage;
-use crate::postgres::{LocalPostgres, blocking, shown};
+use crate::postgres::{LocalPostgres, blocking, path_text};
 use crate::settings::{BootstrapMethod, BootstrapSettings, BootstrapUser, CommandLine};
 use crate::types::server::{OperationFailed, StartOutcome};
 
@@ -28,10 +28,10 @@ fn failed(reason: impl Into<String>) -> OperationFailed {
 }
 
 impl LocalPostgres {
-    pub(crate) async fn make_cluster(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+    pub(crate) async fn bootstrap_cluster(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
         self.forget_version();
         // The data that the rewind marker referred to is gone.
-        self.remove_rewind_mark().await;
+        self.remove_rewind_marker().await;
         match &bootstrap.method {
             BootstrapMethod::Initdb => {
                 self.cached().stage = Stage::Initdb;
@@ -70,7 +70,7 @@ impl LocalPostgres {
         let settings = self.settings();
         let superuser = self.bootstrap_superuser();
         let arguments = options::initdb(&bootstrap.initdb).map_err(failed)?;
-        let mut program = Program::new(self.program("initdb")).args(&arguments).loud();
+        let mut program = Program::new(self.program("initdb")).args(&arguments).logging_output();
         if let Some(username) = &superuser.username {
             program = program.arg(format!("--username={username}"));
         }
@@ -83,7 +83,7 @@ impl LocalPostgres {
             None => None,
         };
         if let Some(file) = &file {
-            program = program.arg(format!("--pwfile={}", shown(&file.0)));
+            program = program.arg(format!("--pwfile={}", path_text(&file.0)));
         }
         let program = program.arg(&settings.postgresql.data_dir);
         let done = self.without_lost_and_found(Vec::from_iter(options::wal_directory(&arguments)), program.run(cancel, None)).await;
@@ -106,9 +106,10 @@ impl LocalPostgres {
         };
         self.enter(ServerState::RunningCustomBootstrap);
         let settings = self.settings();
-        let data_dir = shown(&settings.postgresql.data_dir);
+        let data_dir = path_text(&settings.postgresql.data_dir);
         let context = MethodContext { scope: &settings.scope, data_dir: &data_dir, connstring: "" };
-        let program = Program::new(&command.program).args(options::bootstrap_method(command, parameters, *no_params, context)).loud();
+        let program =
+            Program::new(&command.program).args(options::bootstrap_method(command, parameters, *no_params, context)).logging_output();
         tracing::info!("Running custom bootstrap script: {}", as_configured(command));
         let done = program.run(cancel, None).await.map_err(|error| chain(&error));
         let reason = match done {
@@ -146,7 +147,7 @@ impl LocalPostgres {
         let authentication = &settings.postgresql.authentication;
         let deadline = Deadline::after(CREATE_USERS_TIMEOUT);
         let mut connection =
-            Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await.map_err(|error| failed(error.to_string()))?;
+            Connection::open(&self.target(), "Patroni", NO_TIMEOUT_OPTIONS, deadline).await.map_err(|error| failed(error.to_string()))?;
         let sql = |error: SqlError| failed(error.to_string());
         if authentication.superuser.username.is_some() && authentication.superuser.password.is_some() {
             self.ensure_role(&mut connection, &authentication.superuser, "SUPERUSER", deadline).await.map_err(sql)?;
@@ -155,7 +156,7 @@ impl LocalPostgres {
         self.call_post_bootstrap(bootstrap.post_bootstrap.as_ref(), cancel).await?;
 
         let deadline = Deadline::after(CREATE_USERS_TIMEOUT);
-        let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await.map_err(sql)?;
+        let mut connection = Connection::open(&self.target(), "Patroni", NO_TIMEOUT_OPTIONS, deadline).await.map_err(sql)?;
         self.ensure_replication_roles(&mut connection, deadline).await.map_err(sql)?;
         self.create_bootstrap_users(&mut connection, bootstrap, deadline).await.map_err(sql)?;
         drop(connection);
@@ -178,7 +179,7 @@ impl LocalPostgres {
     /// Waits out the pause that follows a failed bootstrap. Call it before a bootstrap that loads another server or a backup repository.
     pub(super) async fn pause_after_failed_bootstrap(&self, cancel: &Cancel) {
         let path = self.data_dir();
-        let pause = blocking(move || markers::failures::remaining_pause(&path, std::time::SystemTime::now())).await;
+        let pause = blocking(move || markers::failures::remaining_backoff(&path, std::time::SystemTime::now())).await;
         if !pause.is_zero() {
             tracing::warn!("the last bootstrap has failed: waiting {:.0} s before the next", pause.as_secs_f64());
             let _ = tokio::time::timeout(pause, cancel.cancelled()).await;
@@ -235,13 +236,13 @@ impl LocalPostgres {
     /// Runs the operator's `post_bootstrap` command against the new cluster.
     async fn call_post_bootstrap(&self, command: Option<&CommandLine>, cancel: &Cancel) -> Result<(), OperationFailed> {
         let Some(command) = command else { return Ok(()) };
-        let handover = self.superuser_handover().await;
+        let handover = self.superuser_libpq_connection().await;
         let program = Program::new(&command.program)
             .args(&command.arguments)
             .arg(&handover.connstring)
             .env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0")
-            .loud();
-        let program = handover.give_to(program);
+            .logging_output();
+        let program = handover.apply_to(program);
         let shown = as_configured(command);
         match program.run(cancel, None).await {
             Ok(done) if done.success() => Ok(()),
@@ -290,7 +291,7 @@ impl LocalPostgres {
     /// Waits until the agent's user can log in after the access rules have changed. Each backend reloads them independently.
     async fn wait_for_connection(&self) {
         let limit = Deadline::after(Duration::from_secs(5));
-        while !limit.has_passed() && self.ask_monitor(false, limit).await.is_err() {
+        while !limit.has_passed() && self.query_monitor(false, limit).await.is_err() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cancel::Cancel;
 use crate::postgres::client::conninfo::ConnInfo;
 use crate::postgres::client::conninfo::with_keepalives;
-use crate::postgres::client::libpq_env::Handover;
+use crate::postgres::client::libpq_env::LibpqConnection;
 use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::files;
 use crate::postgres::datadir::layout::{self, LABEL};
@@ -19,7 +19,7 @@ use crate::postgres::datadir::markers;
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::options::{self, MethodContext};
 use crate::postgres::process::runner::Program;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking, shown};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking, path_text};
 use crate::settings::{CommandLine, ReplicaMethod, values};
 use crate::types::observation::Upstream;
 use crate::types::server::{CloneSource, OperationFailed};
@@ -53,7 +53,7 @@ enum Failure {
 
 /// The source's connection details and the checkpoint mode, shared by all replica methods.
 struct Source {
-    handover: Handover,
+    handover: LibpqConnection,
     fast_checkpoint: bool,
 }
 
@@ -82,10 +82,10 @@ impl LocalPostgres {
         let is_urgent = std::mem::take(&mut self.cached().is_clone_urgent);
         let prepared = match conninfo {
             Some(conninfo) => Source {
-                handover: self.hand_over(conninfo, self.known_version().await.unwrap_or_default()).await,
+                handover: self.libpq_connection(conninfo, self.known_version().await.unwrap_or_default()).await,
                 fast_checkpoint: source.fast_checkpoint || is_urgent,
             },
-            None => Source { handover: Handover::default(), fast_checkpoint: false },
+            None => Source { handover: LibpqConnection::default(), fast_checkpoint: false },
         };
         let mut failures = Vec::new();
         for method in &source.methods {
@@ -147,7 +147,7 @@ impl LocalPostgres {
     /// Restores missing configuration files and removes the promote trigger file, after a clone or a restore.
     pub(crate) async fn after_restore(&self) {
         self.forget_version();
-        self.remove_rewind_mark().await;
+        self.remove_rewind_marker().await;
         self.restore_backups().await;
         self.major().await;
         let (path, trigger) = (self.data_dir(), self.cached().recovery_conf.get("promote_trigger_file").cloned());
@@ -165,7 +165,7 @@ impl LocalPostgres {
         }
         let settings = self.settings();
         let target = self.upstream_target(node, &settings.postgresql.authentication.replication);
-        let is_accepting = probe(&target, Deadline::after(PROGRAM)).await == Readiness::Accepting;
+        let is_accepting = probe(&target, Deadline::after(PROGRAM_TIMEOUT)).await == Readiness::Accepting;
         if !is_accepting {
             tracing::error!("cannot clone {}: it does not accept connections; keeping the data directory", node.name);
         }
@@ -180,20 +180,20 @@ impl LocalPostgres {
             tracing::error!("{error}");
         }
         let mut program = Program::new(self.program("pg_basebackup"))
-            .arg(format!("--pgdata={}", shown(&self.data_dir())))
+            .arg(format!("--pgdata={}", path_text(&self.data_dir())))
             .args(["-X", "stream"])
             .arg(format!("--dbname={}", with_keepalives(&source.handover.connstring, NETWORK_TIMEOUT)))
             .arg(format!("--label={}", LABEL))
             .args(&options.arguments)
             .arg("--no-password")
-            .patience(STALL_TIMEOUT + self.checkpoint_wait())
-            .loud();
+            .with_stall_timeout(STALL_TIMEOUT + self.checkpoint_wait())
+            .logging_output();
         // A spread checkpoint takes seconds on an idle cluster and minutes on a busy one. A new primary has no clients that
         // a fast one could disturb.
         if source.fast_checkpoint && !options.arguments.iter().any(|option| option.starts_with("--checkpoint")) {
             program = program.arg("--checkpoint=fast");
         }
-        program = source.handover.give_to(program);
+        program = source.handover.apply_to(program);
         let mut cause = "cancelled".to_owned();
         if cancel.is_cancelled() {
             return Err(Failure::Method(cause));
@@ -279,7 +279,7 @@ impl LocalPostgres {
         loop {
             tokio::time::sleep(LABEL_POLL_INTERVAL).await;
             let path = self.data_dir();
-            match blocking(move || data_dir::secure_label(&path)).await {
+            match blocking(move || data_dir::sync_label(&path)).await {
                 Ok(false) => {}
                 Ok(true) => return,
                 Err(error) => {
@@ -301,10 +301,10 @@ impl LocalPostgres {
             return Err(NOT_EMPTIED.to_owned());
         }
         let settings = self.settings();
-        let data_dir = shown(&settings.postgresql.data_dir);
+        let data_dir = path_text(&settings.postgresql.data_dir);
         let context = MethodContext { scope: &settings.scope, data_dir: &data_dir, connstring: &source.handover.connstring };
         let arguments = options::replica_method(method.command, method.parameters, method.no_params, context);
-        let program = source.handover.give_to(Program::new(&method.command.program).args(arguments).loud());
+        let program = source.handover.apply_to(Program::new(&method.command.program).args(arguments).logging_output());
         let mut keeps_data = method.keep_data;
         // A script may print secrets, so its output stays out of the journal.
         let cause = match program.run(cancel, None).await {
@@ -337,7 +337,7 @@ impl LocalPostgres {
             return self.discard_data_directory().await.is_ok();
         }
         // The data that the rewind marker referred to is gone.
-        self.remove_rewind_mark().await;
+        self.remove_rewind_marker().await;
         let path = self.data_dir();
         let cleared = blocking(move || volumes::clear(&path, None)).await;
         cleared.inspect_err(|error| tracing::error!("cannot remove what the former cluster has left: {error}")).is_ok()

@@ -21,7 +21,7 @@ impl LocalPostgres {
     }
 
     /// Detects a clone that was made outside the agent. Call it before a start, because PostgreSQL removes the label that reveals one.
-    pub(crate) async fn look_for_copy(&self) -> Result<(), String> {
+    pub(crate) async fn detect_external_clone(&self) -> Result<(), String> {
         let path = self.data_dir();
         match blocking(move || data_dir::observe(&path)).await {
             DataDir::HalfCopy => Err("cannot start PostgreSQL: the base backup is incomplete; reinitialize this node".to_owned()),
@@ -61,7 +61,7 @@ impl LocalPostgres {
         Ok(())
     }
 
-    pub(crate) async fn ask_for_position(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
+    pub(crate) async fn query_leader_position(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
         let settings = self.settings();
         let target = self.upstream_target(leader, &settings.postgresql.authentication.replication).writable();
         let request = async { Walsender::open(&target, deadline).await?.identify(deadline).await };

@@ -9,7 +9,7 @@ use dcs_core::{Deadline, chain};
 
 use crate::postgres::client::connection::{CONNECT_TIMEOUT, literal};
 use crate::postgres::client::walsender::{SlotResult, Walsender, WalsenderError};
-use crate::postgres::{LocalPostgres, PROGRAM};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT};
 use crate::types::observation::Upstream;
 
 /// How long the WAL sender of a failed base backup may take to release its slot.
@@ -30,7 +30,7 @@ impl LocalPostgres {
             return Some(format!("--slot={slot}"));
         }
         // Leave any other error to `pg_basebackup`, which reports it better.
-        if !matches!(self.try_temporary_slot(node).await, Ok(SlotResult::NoRoom)) {
+        if !matches!(self.try_temporary_slot(node).await, Ok(SlotResult::LimitReached)) {
             return None;
         }
         tracing::warn!("{} has no free replication slot, so the base backup uses none; raise `max_replication_slots`", node.name);
@@ -43,7 +43,7 @@ impl LocalPostgres {
     /// confirm a synchronous commit that this node does not have.
     pub(super) async fn release_wal_on(&self, node: &Upstream) {
         let Some(slot) = self.own_slot_on(node) else { return };
-        let deadline = Deadline::after(PROGRAM);
+        let deadline = Deadline::after(PROGRAM_TIMEOUT);
         let recreate = async {
             let mut source = self.open_walsender(node, deadline).await?;
             let release = Deadline::after(RELEASE_TIMEOUT);

@@ -8,7 +8,7 @@ use dcs_core::{Deadline, chain};
 use crate::cancel::Cancel;
 use crate::postgres::datadir::data_dir;
 use crate::postgres::datadir::wal::{self, Segments};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::ControlData;
 
@@ -26,8 +26,8 @@ impl LocalPostgres {
         if let Some((restored, _)) = restored.zip(upgraded).filter(|(restored, upgraded)| restored != upgraded) {
             return Some(format!("the backup is of PostgreSQL {restored}; take a new backup"));
         }
-        let control = self.control.read(self.program("pg_controldata"), &data_dir, Deadline::after(PROGRAM)).await.ok()?;
-        let deadline = Deadline::after(PROGRAM);
+        let control = self.control.read(self.program("pg_controldata"), &data_dir, Deadline::after(PROGRAM_TIMEOUT)).await.ok()?;
+        let deadline = Deadline::after(PROGRAM_TIMEOUT);
         let response = self.lineage_of(source, deadline).await;
         let (mut walsender, identity, lineage) =
             response.inspect_err(|error| tracing::warn!("cannot compare the restored data with {}: {}", source.name, chain(error))).ok()?;

@@ -48,7 +48,7 @@ impl LocalPostgres {
         let password = verifier.as_deref().map_or_else(|| "NULL".to_owned(), literal);
         let statement = Secret::new(format!("CREATE ROLE {} SUPERUSER LOGIN PASSWORD {password}\n", identifier(&name)));
         let program = Program::new(self.program("postgres")).args(["--single", "-D"]).arg(self.data_dir());
-        let program = program.args(["-c", "exit_on_error=on", "-c", "log_min_error_statement=panic", "template1"]).reading(statement);
+        let program = program.args(["-c", "exit_on_error=on", "-c", "log_min_error_statement=panic", "template1"]).with_stdin(statement);
         let failed = |reason: &str| OperationFailed(format!("cannot create the agent's superuser {name}: {reason}"));
         let done = program.run(cancel, None).await.map_err(|error| failed(&chain(&error)))?;
         if done.success() { Ok(()) } else { Err(failed(done.stderr.trim())) }

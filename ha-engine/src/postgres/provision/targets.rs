@@ -7,7 +7,7 @@ use dcs_core::Deadline;
 use crate::postgres::client::connection::{CONNECT_TIMEOUT, SHORT_OPTIONS};
 use crate::postgres::datadir::volumes::{self, Kind};
 use crate::postgres::process::options::wal_directory;
-use crate::postgres::{LocalPostgres, blocking, shown};
+use crate::postgres::{LocalPostgres, blocking, path_text};
 use crate::types::observation::Upstream;
 
 impl LocalPostgres {
@@ -20,14 +20,14 @@ impl LocalPostgres {
         if wal_directory(arguments).is_none()
             && let Some(former) = blocking(move || volumes::wal_directory(&path)).await
         {
-            arguments.push(format!("--waldir={}", shown(&former)));
+            arguments.push(format!("--waldir={}", path_text(&former)));
         }
         let locations = match node {
             Some(node) => self.tablespaces_of(node).await,
             None => None,
         };
         let (path, targets) = (self.data_dir(), targets(arguments, locations));
-        blocking(move || match volumes::obstacle(&path, &targets) {
+        blocking(move || match volumes::blocking_entry(&path, &targets) {
             Some(found) => {
                 Err(format!("pg_basebackup needs empty directories, and {} is not known to be this node's: move it away", found.display()))
             }

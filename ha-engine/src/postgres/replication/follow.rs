@@ -10,7 +10,7 @@ use crate::cancel::Cancel;
 use crate::postgres::client::connection::{SqlError, text_array};
 use crate::postgres::config::gucs;
 use crate::postgres::config::recovery::{
-    self, Comparison, Current, CurrentRecovery, LATEST, ReadUnder, Receiver, Recovery, TARGET_TIMELINE,
+    self, Comparison, Current, CurrentRecovery, LATEST, ReadConditions, Receiver, Recovery, TARGET_TIMELINE,
 };
 use crate::postgres::config::reload::SettingRow;
 use crate::postgres::server::start::{Callback, Start};
@@ -63,7 +63,7 @@ impl LocalPostgres {
         }
         self.survey_remote_hosts(plan, current.as_ref(), receiver.as_ref());
         // The caller may decide not to follow yet, so only writing the settings clears this flag.
-        let first_look = !starting && self.cached().reload_after_adoption;
+        let is_newly_adopted = !starting && self.cached().reload_after_adoption;
         let wanted = self.wanted_recovery(plan, major);
         let compare = move || {
             recovery::diff(&Comparison {
@@ -71,7 +71,7 @@ impl LocalPostgres {
                 current: current.as_ref(),
                 receiver: receiver.as_ref(),
                 major,
-                first_look,
+                is_newly_adopted,
                 read_passfile: |path: &str| std::fs::read_to_string(path).ok(),
             })
         };
@@ -99,8 +99,8 @@ impl LocalPostgres {
             });
         }
         let current = Current::from_rows(&rows, &paths).ok()?;
-        let under = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
-        self.cached().current_recovery = Some(CurrentRecovery { current: current.clone(), under });
+        let conditions = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
+        self.cached().current_recovery = Some(CurrentRecovery { current: current.clone(), conditions });
         Some(current)
     }
 
@@ -108,9 +108,9 @@ impl LocalPostgres {
     async fn current_recovery(&self, deadline: Deadline) -> Result<Current, Unreadable> {
         let known = self.cached().current_recovery.clone();
         let passfile = known.as_ref().and_then(|known| known.current.passfile().map(PathBuf::from));
-        let under = self.recovery_cache_key(passfile).await;
+        let conditions = self.recovery_cache_key(passfile).await;
         if let Some(known) = &known
-            && known.under == under
+            && known.conditions == conditions
         {
             return Ok(known.current.clone());
         }
@@ -120,24 +120,25 @@ impl LocalPostgres {
             Err(error) if error.is_timeout(began.elapsed()) || error.is_cancelled() => return Err(Unreadable::Late),
             Err(error) => {
                 tracing::debug!("recovery settings could not be read: {error}");
-                let same_files = known.is_some_and(|known| ReadUnder { postmaster: under.postmaster, ..known.under } == under);
+                let same_files =
+                    known.is_some_and(|known| ReadConditions { postmaster: conditions.postmaster, ..known.conditions } == conditions);
                 let lost = error.is_connection_problem();
                 return Err(if same_files && lost { Unreadable::PostgresRestarted } else { Unreadable::Unknown });
             }
         };
         let current = Current::from_rows(&rows, &paths).map_err(|_| Unreadable::Unknown)?;
         // The values may name a different password file than the one that was checked.
-        let under = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
-        self.cached().current_recovery = Some(CurrentRecovery { current: current.clone(), under });
+        let conditions = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
+        self.cached().current_recovery = Some(CurrentRecovery { current: current.clone(), conditions });
         Ok(current)
     }
 
-    async fn recovery_cache_key(&self, passfile: Option<PathBuf>) -> ReadUnder {
+    async fn recovery_cache_key(&self, passfile: Option<PathBuf>) -> ReadConditions {
         let postmaster = self.postmaster().await.map(|process| process.started_at);
         let paths = self.paths();
         blocking(move || {
             let modified = |path: &std::path::Path| std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-            ReadUnder {
+            ReadConditions {
                 postgresql_conf: modified(&paths.postgresql_conf),
                 auto_conf: modified(&paths.auto_conf),
                 passfile: passfile.as_deref().and_then(modified),
@@ -198,10 +199,10 @@ impl LocalPostgres {
             && (matches!(role, Role::Primary | Role::Demoted)
                 || matches!((role, plan.role), (Role::StandbyLeader, Role::Replica) | (Role::Replica, Role::StandbyLeader)));
         if changes_role {
-            self.cached().pending = crate::postgres::state::Pending::Nothing;
+            self.cached().pending = crate::postgres::state::PendingCallback::Suppressed;
         }
         let start =
-            |callback| Start { role: Some(plan.role), timeout, callback: if changes_role { Callback::AsDecided } else { callback } };
+            |callback| Start { role: Some(plan.role), timeout, callback: if changes_role { Callback::KeepPending } else { callback } };
         if !reload_only {
             self.forget_synchronous_names();
         }
@@ -241,8 +242,8 @@ impl LocalPostgres {
         let Some(recovery) = self.cached().recovery.clone() else { return };
         let passfile = self.settings().postgresql.pgpass.clone();
         let current = Current::as_written(&recovery, major, Some(&passfile));
-        let under = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
-        self.cached().current_recovery = Some(CurrentRecovery { current, under });
+        let conditions = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
+        self.cached().current_recovery = Some(CurrentRecovery { current, conditions });
     }
 }
 

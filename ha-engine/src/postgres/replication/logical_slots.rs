@@ -14,7 +14,7 @@ use dcs_core::model::Lsn;
 
 use super::slot_wal::Incomplete;
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, PATIENT_OPTIONS, SqlError, from_hex, literal, text_array};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, NO_TIMEOUT_OPTIONS, SqlError, from_hex, literal, text_array};
 use crate::postgres::datadir::data_dir;
 use crate::postgres::process::umask;
 use crate::postgres::{LocalPostgres, blocking};
@@ -113,7 +113,7 @@ impl LocalPostgres {
         if cancel.is_cancelled() {
             return;
         }
-        let mut connection = match self.open_database(database, PATIENT_OPTIONS).await {
+        let mut connection = match self.open_database(database, NO_TIMEOUT_OPTIONS).await {
             Ok(connection) => connection,
             Err(error) => return tracing::error!("Failed to advance replication slots in database {database}: {error}"),
         };

@@ -7,7 +7,7 @@ use dcs_core::{Deadline, chain};
 
 use crate::cancel::Cancel;
 use crate::postgres::datadir::wal::{self, Segments};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::OperationFailed;
 use crate::types::wal::MissingSegment;
@@ -22,7 +22,7 @@ impl LocalPostgres {
         position: Option<Lsn>,
         cancel: &Cancel,
     ) -> Result<Option<MissingSegment>, OperationFailed> {
-        let (deadline, segments) = (Deadline::after(PROGRAM), self.segments().await?);
+        let (deadline, segments) = (Deadline::after(PROGRAM_TIMEOUT), self.segments().await?);
         let (timeline, reached, needed) = match position {
             Some(position) => self.identify_own_timeline(deadline).await.map(|timeline| (timeline.0, position, position)),
             None => self.start_of_recovery(segments).await,
@@ -73,7 +73,7 @@ impl LocalPostgres {
         let (timeline, start) = match label {
             Ok(label) => wal::backup_position(&label, "START")?,
             Err(_) => {
-                let control = self.read_control_data(Deadline::after(PROGRAM)).await.ok()?;
+                let control = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await.ok()?;
                 (control.checkpoint_timeline?.0, control.value("Latest checkpoint's REDO location")?.parse().ok()?)
             }
         };

@@ -19,7 +19,7 @@ use crate::postgres::datadir::markers;
 use crate::postgres::process::polling;
 use crate::postgres::process::postmaster::{Process, Signalled};
 use crate::postgres::process::runner::Program;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::Monitor;
 use crate::types::server::{CallbackEvent, PromoteOutcome};
 
@@ -33,7 +33,7 @@ impl LocalPostgres {
     pub(crate) async fn call_pre_promote(&self, cancel: &Cancel) -> bool {
         let settings = self.settings();
         let Some(command) = &settings.postgresql.pre_promote else { return true };
-        let program = Program::new(&command.program).args(&command.arguments).loud();
+        let program = Program::new(&command.program).args(&command.arguments).logging_output();
         match program.run(cancel, None).await {
             Ok(done) => {
                 tracing::info!("pre_promote script `{program}` exited with {}", done.code());
@@ -51,7 +51,7 @@ impl LocalPostgres {
             return PromoteOutcome::Promoted;
         }
         // The promotion starts PostgreSQL's archiver.
-        let _archive_lock = self.take_archive_turn().await;
+        let _archive_lock = self.acquire_archive_lock().await;
         if cancel.is_cancelled() {
             tracing::info!("PostgreSQL promote cancelled.");
             return PromoteOutcome::Cancelled;
@@ -82,7 +82,7 @@ impl LocalPostgres {
                 Some(_) => return Err(io::Error::other("it is not in standby mode")),
             }
             create_promote_file(&path)?;
-            markers::promotion::put(&path, &process);
+            markers::promotion::write(&path, &process);
             match process.signal(Signal::SIGUSR1) {
                 Signalled::Yes => Ok(()),
                 Signalled::Gone | Signalled::No => {
@@ -135,9 +135,9 @@ impl LocalPostgres {
         match blocking(move || ClusterState::peek(&path)).await {
             Some(state) => state == ClusterState::InProduction,
             None => self
-                .read_control_data(Deadline::after(PROGRAM))
+                .read_control_data(Deadline::after(PROGRAM_TIMEOUT))
                 .await
-                .is_ok_and(|data| ClusterState::from_words(&data.cluster_state) == ClusterState::InProduction),
+                .is_ok_and(|data| ClusterState::parse(&data.cluster_state) == ClusterState::InProduction),
         }
     }
 
@@ -169,8 +169,8 @@ impl LocalPostgres {
     }
 
     async fn control_file_is_current(&self) -> bool {
-        let deadline = Deadline::after(PROGRAM);
-        let Ok((monitor, _)) = self.ask_monitor(false, deadline).await else { return false };
+        let deadline = Deadline::after(PROGRAM_TIMEOUT);
+        let Ok((monitor, _)) = self.query_monitor(false, deadline).await else { return false };
         let Ok(data) = self.read_control_data(deadline).await else { return false };
         matches!(monitor, Monitor::Primary(primary) if data.checkpoint_timeline == Some(primary.timeline))
     }
@@ -178,7 +178,7 @@ impl LocalPostgres {
     /// Sends SIGHUP, which reloads the configuration and wakes waiting processes. Runs no callback.
     pub(crate) async fn signal_reload(&self) -> bool {
         let Some(process) = self.postmaster().await.filter(|process| !process.single_user) else { return false };
-        self.announce_reload().await;
+        self.prepare_for_reload().await;
         process.signal(Signal::SIGHUP) == Signalled::Yes
     }
 

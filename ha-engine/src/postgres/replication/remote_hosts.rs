@@ -21,12 +21,12 @@ impl LocalPostgres {
         let target = self.upstream_target(upstream, &self.settings().postgresql.authentication.replication);
         let streams = receiver.and_then(|receiver| receiver.conninfo.as_ref()).is_some_and(|conninfo| !conninfo.is_empty());
         let mut cached = self.cached();
-        let surveyed = cached.host_survey.take_if(|survey| survey.is_finished()).and_then(|survey| survey.now_or_never()?.ok()?);
+        let surveyed = cached.host_probe.take_if(|survey| survey.is_finished()).and_then(|survey| survey.now_or_never()?.ok()?);
         // A newly started agent does not interrupt streaming before its first survey has finished.
         let only_standbys = surveyed.or(cached.lists_only_standbys).unwrap_or(streams && current.is_some_and(Current::accepts_standbys));
         cached.lists_only_standbys = Some(only_standbys);
-        if cached.host_survey.is_none() && (only_standbys || !streams) {
-            cached.host_survey = Some(tokio::spawn(has_only_standbys(target)));
+        if cached.host_probe.is_none() && (only_standbys || !streams) {
+            cached.host_probe = Some(tokio::spawn(has_only_standbys(target)));
         }
     }
 }

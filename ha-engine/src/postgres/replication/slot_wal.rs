@@ -9,10 +9,10 @@ use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, PATIENT_OPTIONS, from_hex, literal};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, NO_TIMEOUT_OPTIONS, from_hex, literal};
 use crate::postgres::datadir::wal::{self, Segments};
 use crate::postgres::datadir::{durable, layout, volumes};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::OperationFailed;
 
@@ -48,7 +48,7 @@ async fn read_file(leader: &mut Connection, path: &str) -> Result<Option<Vec<u8>
     let mut content = Vec::new();
     loop {
         let sql = format!("SELECT encode(pg_read_binary_file({}, {}, {CHUNK}, true), 'hex')", literal(path), content.len());
-        let rows = leader.query(&sql, Deadline::after(PROGRAM * 3)).await.map_err(failed)?;
+        let rows = leader.query(&sql, Deadline::after(PROGRAM_TIMEOUT * 3)).await.map_err(failed)?;
         let Some(text) = rows.first().and_then(|row| row.text(0)).map(str::to_owned) else { return Ok(None) };
         let chunk = blocking(move || from_hex(&text)).await.ok_or_else(|| failed("the response is not hexadecimal"))?;
         content.extend_from_slice(&chunk);
@@ -67,12 +67,12 @@ impl LocalPostgres {
 
     /// Fetches the snapshots and WAL segments that this standby's logical slots lack.
     pub(super) async fn fetch_slot_files(&self, leader: &Upstream, cancel: &Cancel) -> Result<Incomplete, OperationFailed> {
-        let (deadline, segments) = (Deadline::after(PROGRAM), self.segments().await?);
+        let (deadline, segments) = (Deadline::after(PROGRAM_TIMEOUT), self.segments().await?);
         let (rows, _) = self.heartbeat.query(&self.target(), RESTART_POSITIONS, deadline).await.map_err(failed)?;
         let slots: Vec<(String, Lsn)> = rows.iter().filter_map(|row| row.value(0).zip(row.value(1))).collect();
-        let position = self.ask_monitor(false, deadline).await.map_err(failed)?.0.lsn().unwrap_or_default();
+        let position = self.query_monitor(false, deadline).await.map_err(failed)?.0.lsn().unwrap_or_default();
         let oldest = self.find_oldest_wal(position).await.ok_or_else(|| failed("cannot list pg_wal"))?;
-        let mut source = self.connect_to_leader(leader, PATIENT_OPTIONS, Deadline::after(CONNECT_TIMEOUT * 2)).await.map_err(failed)?;
+        let mut source = self.connect_to_leader(leader, NO_TIMEOUT_OPTIONS, Deadline::after(CONNECT_TIMEOUT * 2)).await.map_err(failed)?;
         for (_, restart) in &slots {
             self.fetch_snapshot(&mut source, *restart).await?;
         }

@@ -77,7 +77,7 @@ fn read_checkpointer(row: &Row) -> Option<Reading> {
 
 fn read_sync_status(row: &Row, waiting: &mut CommitWaiting) -> Option<SyncStatus> {
     match read_checkpointer(row) {
-        Some(reading) => waiting.see(reading, Instant::now()),
+        Some(reading) => waiting.observe(reading, Instant::now()),
         None => waiting.forget(),
     }
     let names = row.text(1)?.to_owned();
@@ -149,7 +149,7 @@ impl LocalPostgres {
     }
 
     /// Preserves the known checkpointer state across the upcoming reload, if `synchronous_standby_names` stays non-empty.
-    pub(super) async fn announce_reload(&self) {
+    pub(super) async fn prepare_for_reload(&self) {
         let stays_on = {
             let cached = self.cached();
             cached.commit_waiting.is_on() && cached.parameters.get(SyncNames::PARAMETER).is_some_and(|names| !names.is_empty())
@@ -179,7 +179,7 @@ impl LocalPostgres {
         text: Option<&str>,
         deadline: Deadline,
     ) -> Result<Option<SyncSample>, OperationFailed> {
-        self.make_sure_of_parameters()
+        self.ensure_parameters_loaded()
             .await
             .map_err(|error| OperationFailed(format!("could not read the parameters of the already running server: {error}")))?;
         let wanted = self.cache_synchronous_names(text);

@@ -29,7 +29,7 @@ impl LocalPostgres {
     /// `wal_writer_delay`.
     pub(crate) async fn write_marker_record(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
         let write = async {
-            let mut connection = self.separate_session(Work::Patient, deadline).await?;
+            let mut connection = self.separate_session(Work::NoTimeout, deadline).await?;
             let rows = connection.query("SELECT pg_catalog.pg_current_wal_flush_lsn()", deadline).await?;
             let sql = statement(connection.server_version);
             connection.query(sql, deadline).await?;

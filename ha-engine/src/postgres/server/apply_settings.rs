@@ -38,7 +38,7 @@ impl LocalPostgres {
         let former = self.settings();
         *locked(&self.configured) = Arc::clone(&settings);
         let settings = by_role::resolve(&settings, self.role());
-        if let Err(error) = self.make_sure_of_parameters().await {
+        if let Err(error) = self.ensure_parameters_loaded().await {
             tracing::warn!("still cannot read the parameters of the already running server: {error}");
             *locked(&self.settings) = settings;
             return false;
@@ -98,7 +98,7 @@ impl LocalPostgres {
     }
 
     /// Switches to the settings of the current role, without touching the files. Returns the settings for all roles.
-    pub(crate) async fn take_settings_of_role(&self) -> Arc<EffectiveSettings> {
+    pub(crate) async fn switch_to_role_settings(&self) -> Arc<EffectiveSettings> {
         let configured = Arc::clone(&locked(&self.configured));
         let settings = by_role::resolve(&configured, self.role());
         let former = std::mem::replace(&mut *locked(&self.settings), Arc::clone(&settings));
@@ -233,13 +233,13 @@ impl LocalPostgres {
 
     /// Whether an adopted server runs with values that a rewrite of its files would lose.
     pub(crate) async fn has_unread_parameters(&self) -> bool {
-        let unread = self.cached().unread;
+        let unread = self.cached().parameters_unread;
         unread && self.postmaster().await.is_some()
     }
 
     /// Reads an adopted server's parameters if that has not succeeded yet. Writing its files first would lose them.
-    pub(crate) async fn make_sure_of_parameters(&self) -> Result<(), SqlError> {
-        let unread = self.server_state() == ServerState::Running && self.cached().unread;
+    pub(crate) async fn ensure_parameters_loaded(&self) -> Result<(), SqlError> {
+        let unread = self.server_state() == ServerState::Running && self.cached().parameters_unread;
         if unread { self.load_running_parameters(self.role(), Deadline::after(QUERY_TIMEOUT)).await } else { Ok(()) }
     }
 
@@ -270,7 +270,7 @@ impl LocalPostgres {
             parameters.set("wal_recycle", cached.parameters.get("wal_recycle"));
         }
         cached.parameters = parameters;
-        cached.unread = false;
+        cached.parameters_unread = false;
         if role != Role::Primary {
             cached.recovery = Some(Recovery::adopted(recovery));
         }

@@ -26,7 +26,7 @@ const TIMELINE: &str = "SELECT pg_catalog.substr(pg_catalog.pg_walfile_name(pg_c
     WHERE NOT pg_catalog.pg_is_in_recovery()";
 
 /// Terminates every other process that can commit, and returns a row for each.
-pub(crate) const END_WRITERS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
+pub(crate) const TERMINATE_WRITERS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
     AND (datid IS NOT NULL AND backend_type <> 'walsender' OR backend_type = 'logical replication launcher')";
 
 /// Flushes the WAL with a commit. A commit flushes only if its transaction has an ID and has written a record. That record is a restore
@@ -50,7 +50,7 @@ impl LocalPostgres {
             let data_dir = self.data_dir();
             let rejects_connections =
                 blocking(move || PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"))).await;
-            let writers = self.query_while_stopping(END_WRITERS, QUERY_TIMEOUT).await?;
+            let writers = self.query_while_stopping(TERMINATE_WRITERS, QUERY_TIMEOUT).await?;
             if rejects_connections && writers.is_empty() {
                 break;
             }

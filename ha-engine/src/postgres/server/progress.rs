@@ -28,7 +28,7 @@ impl LocalPostgres {
             let (state, ticks) = processes::state_and_ticks(checkpointer)?;
             // No counter advances during a long fsync, so a random value reports it as progress.
             let in_progress = if state == processes::State::InKernel { fastrand::u64(1..1024) } else { 0 };
-            Some(processes::bytes_moved(checkpointer).unwrap_or_default().wrapping_add(ticks / CPU_TICKS_STEP + in_progress))
+            Some(processes::io_bytes(checkpointer).unwrap_or_default().wrapping_add(ticks / CPU_TICKS_STEP + in_progress))
         })
         .await
     }
@@ -48,7 +48,7 @@ impl LocalPostgres {
             Some(ShutdownWork {
                 is_checkpointed: matches!(ClusterState::peek(&data_dir), Some(ClusterState::ShutDown | ClusterState::ShutDownInRecovery)),
                 unarchived: archiver.map(|_| files()),
-                archiver_output: archiver.map_or(0, processes::bytes_written_below) / OUTPUT_STEP,
+                archiver_output: archiver.map_or(0, processes::bytes_written_by_descendants) / OUTPUT_STEP,
                 has_senders: !senders.is_empty(),
                 has_logical_senders: !senders.iter().all(is_physical),
             })

@@ -44,7 +44,7 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         let unrelated_pid = blocking(move || {
             lock_files::remove_stale(&data_dir, &[]);
-            Process::squatter_of(&data_dir)
+            Process::unrelated_pid_in_pid_file(&data_dir)
         });
         if let Some(pid) = unrelated_pid.await {
             program = program.env("PG_GRANDPARENT_PID", pid.to_string());

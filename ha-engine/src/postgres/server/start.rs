@@ -15,8 +15,8 @@ use crate::postgres::config::{files, parameters};
 use crate::postgres::datadir::data_dir;
 use crate::postgres::process::lock_files;
 use crate::postgres::process::postmaster::{Launch, PidFile, Process};
-use crate::postgres::state::Pending;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
+use crate::postgres::state::PendingCallback;
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking, locked};
 use crate::types::server::{CallbackEvent, StartOutcome, StopMode, StopOutcome, StopRequest};
 
 /// How often the pid file of a starting server is read.
@@ -36,7 +36,7 @@ pub(crate) enum Callback {
     /// `on_restart`
     OnRestart,
     /// Keeps the callback that is already pending.
-    AsDecided,
+    KeepPending,
 }
 
 /// The options of a start.
@@ -71,14 +71,14 @@ struct StartGuard<'a>(&'a LocalPostgres);
 
 impl<'a> StartGuard<'a> {
     fn begin(server: &'a LocalPostgres) -> Self {
-        server.cached().start_under_way = true;
+        server.cached().start_in_progress = true;
         Self(server)
     }
 }
 
 impl Drop for StartGuard<'_> {
     fn drop(&mut self) {
-        self.0.cached().start_under_way = false;
+        self.0.cached().start_in_progress = false;
     }
 }
 
@@ -106,9 +106,9 @@ impl LocalPostgres {
         }
         self.remove_unused_history_files().await;
         match start.callback {
-            Callback::OnStart => self.cached().pending = Pending::Event(CallbackEvent::Start),
-            Callback::OnRestart => self.cached().pending = Pending::Event(CallbackEvent::Restart),
-            Callback::AsDecided => {}
+            Callback::OnStart => self.cached().pending = PendingCallback::Event(CallbackEvent::Start),
+            Callback::OnRestart => self.cached().pending = PendingCallback::Event(CallbackEvent::Restart),
+            Callback::KeepPending => {}
         }
         let role = match start.role {
             Some(role) => role,
@@ -149,7 +149,7 @@ impl LocalPostgres {
             }
         };
         self.cached().postmaster = Some(process.clone());
-        self.cached().unread = false;
+        self.cached().parameters_unread = false;
         if !self.is_still_wanted(stop_count, cancel) {
             // The stop request arrived during the launch, so it could not find this postmaster.
             tracing::info!("PostgreSQL start cancelled.");
@@ -194,12 +194,12 @@ impl LocalPostgres {
             self.ensure_recovery_signal().await?;
             self.remove_conflict_slot(major).await;
         }
-        self.look_for_copy().await?;
+        self.detect_external_clone().await?;
         self.record_volumes().await;
-        self.take_settings_of_role().await;
+        self.switch_to_role_settings().await;
         let mut parameters = self.cached().parameters.clone();
         if role != Role::Primary {
-            if let Ok(data) = self.read_control_data(Deadline::after(PROGRAM)).await {
+            if let Ok(data) = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await {
                 let raised = parameters::raise_to_control_data(&parameters, &data);
                 raised.lines.iter().for_each(crate::postgres::config::report::Line::emit);
                 parameters = raised.parameters;
@@ -284,8 +284,8 @@ impl LocalPostgres {
                 StartStatus::Running
             }
             Readiness::Rejecting => StartStatus::Starting,
-            Readiness::Silent if process.is_alive() => StartStatus::Starting,
-            Readiness::Silent => {
+            Readiness::NoResponse if process.is_alive() => StartStatus::Starting,
+            Readiness::NoResponse => {
                 self.leave_starting(ServerState::StartFailed);
                 self.save_backups().await;
                 StartStatus::Failed
@@ -295,16 +295,16 @@ impl LocalPostgres {
 
     /// Checks whether a server in the starting state has finished starting.
     pub(crate) async fn check_startup(&self, process: Option<&Process>, deadline: Deadline) {
-        if self.cached().start_under_way {
+        if self.cached().start_in_progress {
             return;
         }
         match probe(&self.target(), deadline).await {
             Readiness::Accepting => self.became_ready().await,
-            Readiness::Silent if process.is_none_or(|process| !process.is_alive()) => {
+            Readiness::NoResponse if process.is_none_or(|process| !process.is_alive()) => {
                 self.leave_starting(ServerState::StartFailed);
                 self.save_backups().await;
             }
-            Readiness::Rejecting | Readiness::Silent => {}
+            Readiness::Rejecting | Readiness::NoResponse => {}
         }
     }
 
@@ -316,9 +316,9 @@ impl LocalPostgres {
         self.cached().start_error = None;
         let pending = std::mem::take(&mut self.cached().pending);
         match pending {
-            Pending::Unset => self.notify(CallbackEvent::Start),
-            Pending::Event(event) => self.notify(event),
-            Pending::Nothing => {}
+            PendingCallback::Unset => self.notify(CallbackEvent::Start),
+            PendingCallback::Event(event) => self.notify(event),
+            PendingCallback::Suppressed => {}
         }
         if !self.cached().stage.is_custom() {
             self.save_backups().await;
@@ -361,9 +361,9 @@ impl LocalPostgres {
     pub(crate) async fn restart_with(&self, stop: StopRequest, start: Start, cancel: &Cancel) -> StartOutcome {
         self.enter(ServerState::Restarting);
         match start.callback {
-            Callback::OnStart => self.cached().pending = Pending::Event(CallbackEvent::Start),
-            Callback::OnRestart => self.cached().pending = Pending::Event(CallbackEvent::Restart),
-            Callback::AsDecided => {}
+            Callback::OnStart => self.cached().pending = PendingCallback::Event(CallbackEvent::Start),
+            Callback::OnRestart => self.cached().pending = PendingCallback::Event(CallbackEvent::Restart),
+            Callback::KeepPending => {}
         }
         let stop_count = StopCount { stops: self.cached().stops };
         let stop = StopRequest { part_of_restart: true, ..stop };
@@ -378,7 +378,7 @@ impl LocalPostgres {
                 if ended_as_primary.is_some() && start.role == Some(Role::Primary) {
                     self.remove_leftover_recovery_signal().await;
                 }
-                self.start_unless_stopped(Start { callback: Callback::AsDecided, ..start }, stop_count, cancel).await
+                self.start_unless_stopped(Start { callback: Callback::KeepPending, ..start }, stop_count, cancel).await
             }
             StopOutcome::Failed => StartOutcome::Failed,
         };

@@ -22,7 +22,7 @@ use crate::postgres::process::postmaster::{PidFile, Process, Signalled};
 use crate::postgres::process::runner::Program;
 use crate::postgres::process::{polling, processes, server_processes};
 use crate::postgres::timeline::waldump;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::server::{CallbackEvent, ControlData, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How long a server that may be hung has to complete an immediate shutdown before it is killed.
@@ -159,7 +159,7 @@ impl LocalPostgres {
 
     /// Kills the backends of a dead postmaster, and returns whether none is left. A new postmaster can start only if there are none.
     async fn ensure_no_orphaned_backends(&self) -> bool {
-        self.kill_orphaned_backends(Deadline::after(PROGRAM)).await || self.postmaster().await.is_some()
+        self.kill_orphaned_backends(Deadline::after(PROGRAM_TIMEOUT)).await || self.postmaster().await.is_some()
     }
 
     /// Clears the cached state of `process`, unless a newer postmaster is running.
@@ -168,7 +168,7 @@ impl LocalPostgres {
         // An observation may have seen the exit first.
         if cached.postmaster.as_ref().is_none_or(|known| known.pid() == process.pid()) {
             (cached.postmaster, cached.running_version, cached.current_recovery) = (None, None, None);
-            cached.unread = false;
+            cached.parameters_unread = false;
         }
     }
 
@@ -254,8 +254,8 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         match blocking(move || ClusterState::peek(&data_dir)).await {
             Some(ClusterState::ShutDown) | None => {
-                let Ok(data) = self.read_control_data(Deadline::after(PROGRAM)).await else { return };
-                match ClusterState::from_words(&data.cluster_state) {
+                let Ok(data) = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await else { return };
+                match ClusterState::parse(&data.cluster_state) {
                     ClusterState::ShutDown => {
                         progress.control_file_checked = true;
                         // The shutdown checkpoint follows the exit of the last backend, even if no poll has seen that exit.
@@ -275,8 +275,8 @@ impl LocalPostgres {
 
     /// Returns the final WAL position of a primary, if it shut down cleanly.
     pub(crate) async fn shutdown_position_if_clean(&self) -> Option<ShutdownPosition> {
-        let data = self.read_control_data(Deadline::after(PROGRAM)).await.ok()?;
-        if ClusterState::from_words(&data.cluster_state) != ClusterState::ShutDown {
+        let data = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await.ok()?;
+        if ClusterState::parse(&data.cluster_state) != ClusterState::ShutDown {
             return None;
         }
         Some(self.shutdown_position(&data).await)
@@ -310,7 +310,7 @@ impl LocalPostgres {
             .args(["-t", &timeline.to_string(), "-s", &lsn.to_string(), "-n", &count.to_string()])
             .env("PGDATA", self.data_dir())
             .in_english();
-        let mut done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+        let mut done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await;
         // Unless it is given file names, `pg_waldump` reads the segment size from any file in `pg_wal`, even one that is still empty.
         if done.as_ref().is_ok_and(|done| done.stderr.contains("WAL segment size"))
             && let Ok(segments) = self.segments().await
@@ -319,7 +319,7 @@ impl LocalPostgres {
             let directory = self.paths().wal_dir;
             let files =
                 blocking(move || names.map(|name| directory.join(name)).into_iter().take_while(|file| file.exists()).collect::<Vec<_>>());
-            done = program.clone().args(files.await).run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+            done = program.clone().args(files.await).run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await;
         }
         match done {
             Ok(done) => Some((done.stdout, done.stderr)),
@@ -345,7 +345,7 @@ impl LocalPostgres {
     pub(crate) async fn call_before_stop(&self, deadline: Option<Deadline>) {
         let settings = self.settings();
         let Some(command) = &settings.postgresql.before_stop else { return };
-        let program = Program::new(&command.program).args(&command.arguments).loud();
+        let program = Program::new(&command.program).args(&command.arguments).logging_output();
         match program.run(&Cancel::never(), deadline).await {
             Ok(done) => tracing::info!("before_stop script `{program}` exited with {}", done.code()),
             Err(error) => tracing::error!("Exception when calling `{program}`: {}", chain(&error)),

@@ -20,7 +20,7 @@ use crate::postgres::datadir::control::Identity;
 use crate::postgres::preflight::trial::{HBA, IDENT, INCLUDE};
 use crate::postgres::process::runner::Program;
 use crate::postgres::state::{Addresses, Binary, Stage};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking, locked};
 use crate::settings::{EffectiveSettings, SyncMode};
 
 impl LocalPostgres {
@@ -82,14 +82,14 @@ impl LocalPostgres {
     async fn binary(&self) -> Arc<Binary> {
         let program = self.program("postgres");
         let path = program.clone();
-        let file = blocking(move || Identity::of(&on_path(path))).await;
+        let file = blocking(move || Identity::of(&resolve_program(path))).await;
         let known = self.cached().binary.clone();
         if let Some(known) = known.filter(|known| known.file.is_some() && known.file == file) {
             return known;
         }
         let run_postgres = async |argument: &str| {
             let program = Program::new(&program).arg(argument);
-            match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await {
+            match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await {
                 Ok(done) if done.success() => Some(done.stdout),
                 Ok(done) => {
                     tracing::error!("Failed to execute {program}: exit code {}", done.code());
@@ -105,7 +105,7 @@ impl LocalPostgres {
         let described = run_postgres("--describe-config").await.map(|text| parameters::parse_describe_config(&text));
         // If `--describe-config` failed, omit the file identity, so that the next call runs the binary again.
         let file = file.filter(|_| described.is_some());
-        let binary = Arc::new(Binary { file, version, described: described.unwrap_or_default(), asked: Mutex::default() });
+        let binary = Arc::new(Binary { file, version, described: described.unwrap_or_default(), tested_values: Mutex::default() });
         self.cached().binary = Some(Arc::clone(&binary));
         binary
     }
@@ -119,13 +119,13 @@ impl LocalPostgres {
         for (name, value) in unknown {
             let name = name.to_ascii_lowercase();
             let remembered =
-                locked(&binary.asked).get(&name).filter(|(tested_value, _)| tested_value == value).map(|(_, accepts)| *accepts);
+                locked(&binary.tested_values).get(&name).filter(|(tested_value, _)| tested_value == value).map(|(_, accepts)| *accepts);
             let mut accepts = binary.described.contains(&name).then_some(true).or(remembered);
             if accepts.is_none() {
                 let program = Program::new(self.program("postgres")).args(["-C", &name, "-D/", "--config-file=/dev/null"]);
-                let done = program.arg(format!("--{name}={value}")).run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+                let done = program.arg(format!("--{name}={value}")).run(&Cancel::never(), Some(Deadline::after(PROGRAM_TIMEOUT))).await;
                 accepts = done.ok().map(|done| done.success());
-                locked(&binary.asked).extend(accepts.map(|accepts| (name.clone(), (value.to_owned(), accepts))));
+                locked(&binary.tested_values).extend(accepts.map(|accepts| (name.clone(), (value.to_owned(), accepts))));
             }
             accepted.extend(accepts.unwrap_or_default().then_some(name));
         }
@@ -137,7 +137,7 @@ impl LocalPostgres {
         let version = self.known_version().await.ok_or_else(|| io::Error::other("the version of PostgreSQL is unknown"))?;
         let binary = self.binary().await;
         let described = &binary.described;
-        let _writing = self.writing.lock().await;
+        let _writing = self.conf_write_lock.lock().await;
         let has_pinned_wal = self.has_pinned_wal().await;
         let manages_slots = version >= 170_000 && self.settings().manages_standby_slots();
         let (parameters, recovery, stage) = {
@@ -151,7 +151,7 @@ impl LocalPostgres {
                 parameters.insert("wal_recycle", "off");
             }
             if manages_slots {
-                parameters::hold_logical_slots_back(&mut parameters);
+                parameters::set_synchronized_standby_slots(&mut parameters);
             }
             (parameters, cached.recovery.clone().map(|recovery| recovery.substituted(&cached.substitutes)), cached.stage)
         };
@@ -295,7 +295,7 @@ impl LocalPostgres {
         self.write_hba().await.map_err(|error| write_error("pg_hba.conf", error))?;
         self.write_ident().await.map_err(|error| write_error("pg_ident.conf", error))?;
         self.write_hosts().await.map_err(|error| write_error("pg_hosts.conf", error))?;
-        self.own_access_files();
+        self.claim_access_files();
         Ok(())
     }
 
@@ -374,7 +374,7 @@ fn source_address(destination: SocketAddr) -> Option<IpAddr> {
 }
 
 /// Returns the file that executing `program` would run. A name without a directory is looked up in `PATH`.
-pub(crate) fn on_path(program: PathBuf) -> PathBuf {
+pub(crate) fn resolve_program(program: PathBuf) -> PathBuf {
     if program.components().count() > 1 {
         return program;
     }

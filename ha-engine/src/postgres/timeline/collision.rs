@@ -85,7 +85,7 @@ impl Span {
 impl LocalPostgres {
     /// Detects a timeline ID collision on the local timeline, or on the ancestor from which `pg_rewind` would start. Returns `None` if
     /// there is none or it cannot be determined.
-    pub(crate) async fn namesake(
+    pub(crate) async fn detect_timeline_collision(
         &self,
         leader: &Upstream,
         local: LocalPosition,

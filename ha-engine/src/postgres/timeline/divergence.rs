@@ -37,7 +37,8 @@ impl LocalPostgres {
             return Err(inconclusive(format!("{} cannot be used for a comparison now", leader.name)));
         }
         let (leader_timeline, leader_history) = self.read_leader_history(leader, local.timeline, deadline).await?;
-        let namesake = self.namesake(leader, local, leader_timeline, leader_history.as_deref().unwrap_or_default(), deadline).await;
+        let namesake =
+            self.detect_timeline_collision(leader, local, leader_timeline, leader_history.as_deref().unwrap_or_default(), deadline).await;
         Ok(DivergenceFacts {
             local_timeline: local.timeline,
             local_lsn: local.lsn,
@@ -78,7 +79,7 @@ impl LocalPostgres {
 
     async fn running_position(&self, deadline: Deadline) -> Option<LocalPosition> {
         let replayed = || async move {
-            match self.ask_monitor(false, deadline).await {
+            match self.query_monitor(false, deadline).await {
                 Ok((Monitor::Standby(standby), _)) => Some(standby.replayed),
                 // A running primary is never compared with a leader.
                 Ok(_) => None,

@@ -5,7 +5,7 @@ use dcs_core::model::{Lsn, Timeline};
 
 use crate::postgres::datadir::wal::Segments;
 use crate::postgres::datadir::{markers, rewind_undo, volumes};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::RewindOutcome;
 
@@ -18,8 +18,8 @@ const LAST_RECORD_MARGIN: u64 = 8192;
 impl LocalPostgres {
     /// Saves the state that is needed to repeat an interrupted rewind. A failure does not prevent the rewind.
     pub(super) async fn make_rewind_repeatable(&self) {
-        let Ok(control) = self.read_control_data(Deadline::after(PROGRAM)).await else { return };
-        let (data_dir, segments) = (self.data_dir(), Segments::of(&control).unwrap_or(Segments::USUAL));
+        let Ok(control) = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await else { return };
+        let (data_dir, segments) = (self.data_dir(), Segments::of(&control).unwrap_or(Segments::DEFAULT));
         let end = Lsn(control.checkpoint.0.saturating_add(LAST_RECORD_MARGIN)).max(control.minimum_recovery_end);
         let saved = blocking(move || {
             let available =
@@ -40,7 +40,7 @@ impl LocalPostgres {
             tracing::error!("Can not run pg_rewind again: the data have pages of a history that {name} does not share");
             return Err(RewindOutcome::Failed);
         }
-        let Ok(control) = self.read_control_data(Deadline::after(PROGRAM)).await else {
+        let Ok(control) = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await else {
             let damaged = self.control_file_is_damaged().await;
             return Err(if damaged { RewindOutcome::Failed } else { RewindOutcome::NotYet("cannot read the control file".to_owned()) });
         };
@@ -49,7 +49,7 @@ impl LocalPostgres {
             tracing::error!("cannot resume pg_rewind: {name} has since started another timeline {local}; reinitialize this node");
             return Err(RewindOutcome::Failed);
         }
-        let (data_dir, segments) = (self.data_dir(), Segments::of(&control).unwrap_or(Segments::USUAL));
+        let (data_dir, segments) = (self.data_dir(), Segments::of(&control).unwrap_or(Segments::DEFAULT));
         let (is_undone, marked) = blocking(move || (rewind_undo::restore(&data_dir, segments), markers::rewind::source(&data_dir))).await;
         match is_undone {
             Ok(true) => Ok(()),

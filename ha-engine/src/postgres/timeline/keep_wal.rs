@@ -16,7 +16,7 @@ use crate::types::server::{KeptWal, OperationFailed, WalToKeep};
 
 impl LocalPostgres {
     pub(crate) async fn copy_wal(&self, wal: &WalToKeep, cancel: &Cancel) -> Result<KeptWal, OperationFailed> {
-        let size = self.segments().await.unwrap_or(Segments::USUAL);
+        let size = self.segments().await.unwrap_or(Segments::DEFAULT);
         let (from, wal, cancel) = (self.data_dir().join("pg_wal"), wal.clone(), cancel.clone());
         let (name, now) = (dcs_core::keys::slot_name_from_member(self.settings().name.as_str()), jiff::Timestamp::now());
         let copy_name = format!("{name}-{}{:03}Z", now.strftime("%Y%m%dT%H%M%S"), now.subsec_millisecond());
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
     use crate::cancel::CancelSource;
 
-    const SIZE: Segments = Segments::USUAL;
+    const SIZE: Segments = Segments::DEFAULT;
 
     fn wal(directory: &Path, since: Option<(u32, u64)>) -> WalToKeep {
         let since = since.map(|(timeline, lsn)| (Timeline(timeline), Lsn(lsn)));

@@ -77,7 +77,7 @@ mod tests {
         for (timeline, lsn, contained) in [(1, 0x300_0100, true), (1, 0x300_0101, false), (3, 0x600_0000, false), (5, u64::MAX, true)] {
             assert_eq!(lineage.contains(timeline, Lsn(lsn)), contained, "{timeline} {lsn:x}");
         }
-        let timelines = [2, 3, 5, 6, u64::MAX].map(|number| lineage.file(Segments::USUAL, number)[..8].to_owned());
+        let timelines = [2, 3, 5, 6, u64::MAX].map(|number| lineage.file(Segments::DEFAULT, number)[..8].to_owned());
         assert_eq!(timelines, ["00000001", "00000002", "00000002", "00000005", "00000005"]);
     }
 }

@@ -9,7 +9,7 @@ use dcs_core::model::{HistoryLine, Timeline};
 use super::history;
 use super::lineage::Lineage;
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
+use crate::postgres::client::connection::{NEUTRAL_OPTIONS, NO_TIMEOUT_OPTIONS, SHORT_OPTIONS};
 use crate::postgres::client::conninfo::with_keepalives;
 use crate::postgres::client::walsender::{Walsender, WalsenderError};
 use crate::postgres::datadir::control::{ClusterState, ReadError};
@@ -18,7 +18,7 @@ use crate::postgres::datadir::{pinned_wal, volumes};
 use crate::postgres::process::archive_commands::missing_segment;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::process::{options, processes};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking, shown};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking, path_text};
 use crate::types::observation::Upstream;
 use crate::types::page_format::PageFormat;
 use crate::types::server::{RewindOutcome, StopHook, StopMode, StopOutcome, StopRequest};
@@ -103,11 +103,14 @@ impl LocalPostgres {
         }
         let path = self.data_dir();
         if let Some(full) = blocking(move || directory_low_on_space(&path, MIN_FREE_MIB)).await {
-            tracing::error!("cannot rewind: the volume of {} has less than {MIN_FREE_MIB} MiB available; free some space", shown(&full));
+            tracing::error!(
+                "cannot rewind: the volume of {} has less than {MIN_FREE_MIB} MiB available; free some space",
+                path_text(&full)
+            );
             return RewindOutcome::Refused(source.name.clone());
         }
         if !half_rewound {
-            self.cached().dropped_rewinds = 0;
+            self.cached().rewind_disconnects = 0;
             self.make_rewind_repeatable().await;
         }
         let attempt = self.without_lost_and_found(Vec::new(), self.run_rewind(source, &timelines, half_rewound, cancel)).await;
@@ -125,8 +128,8 @@ impl LocalPostgres {
             Attempt::OutOfConnections => not_yet(format!("{} has no free connection for pg_rewind", source.name)),
             Attempt::Disconnected => {
                 let is_healthy = self.is_not_in_recovery(source, Deadline::after(QUERY_TIMEOUT)).await;
-                self.cached().dropped_rewinds += u32::from(is_healthy);
-                if self.cached().dropped_rewinds > MAX_DISCONNECTS {
+                self.cached().rewind_disconnects += u32::from(is_healthy);
+                if self.cached().rewind_disconnects > MAX_DISCONNECTS {
                     tracing::error!("Failed to rewind from healthy primary: {}", source.name);
                     return RewindOutcome::Failed;
                 }
@@ -156,7 +159,7 @@ impl LocalPostgres {
     /// Returns the difference between the page formats of this node and `source` that rules out a rewind, if any. `pg_rewind` installs the
     /// source's control file without checking that it matches the remaining local pages.
     async fn page_format_mismatch(&self, source: &Upstream) -> anyhow::Result<Option<String>> {
-        let own = match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM)).await {
+        let own = match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM_TIMEOUT)).await {
             // `pg_rewind` fails on an invalid control file too.
             Err(ReadError::Rejected(_)) => return Ok(None),
             control => PageFormat::of_control(&control?),
@@ -168,7 +171,7 @@ impl LocalPostgres {
 
     /// Whether the control file was read and rules out another attempt. A read timeout is no evidence of damage.
     pub(super) async fn control_file_is_damaged(&self) -> bool {
-        match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM)).await {
+        match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM_TIMEOUT)).await {
             Ok(data) => !data.rewindable,
             Err(error) => matches!(error, ReadError::Rejected(_)),
         }
@@ -180,13 +183,13 @@ impl LocalPostgres {
         let path = self.data_dir();
         let half_rewound = blocking(move || markers::rewind::is_half_rewound(&path)).await;
         if !half_rewound {
-            self.remove_rewind_mark().await;
+            self.remove_rewind_marker().await;
         }
         half_rewound
     }
 
     /// Removes the marker once the data is fully rewound or replaced.
-    pub(crate) async fn remove_rewind_mark(&self) {
+    pub(crate) async fn remove_rewind_marker(&self) {
         self.remove_marker_with(markers::rewind::remove).await;
     }
 
@@ -199,7 +202,7 @@ impl LocalPostgres {
 
     async fn write_rewind_marker(&self, timelines: &[String]) {
         let (path, source) = (self.data_dir(), timelines.last().cloned().unwrap_or_default());
-        if let Err(error) = blocking(move || markers::rewind::put(&path, &source)).await {
+        if let Err(error) = blocking(move || markers::rewind::write(&path, &source)).await {
             // Continue without the marker: the node cannot rejoin without a rewind.
             tracing::warn!("cannot create the rewind marker beside the data directory: {error}; an interrupted rewind will go undetected");
         }
@@ -267,7 +270,7 @@ impl LocalPostgres {
     async fn checkpoint_on(&self, source: &Upstream, cancel: &Cancel) -> Result<(), &'static str> {
         let run = async {
             let deadline = Deadline::after(Duration::from_secs(86_400));
-            let mut connection = self.connect_to_leader(source, PATIENT_OPTIONS, deadline).await?;
+            let mut connection = self.connect_to_leader(source, NO_TIMEOUT_OPTIONS, deadline).await?;
             let rows = connection.query("SELECT pg_catalog.pg_is_in_recovery()", deadline).await?;
             if rows.first().is_none_or(|row| row.flag(0)) {
                 return Ok(false);
@@ -345,7 +348,7 @@ impl LocalPostgres {
             .with("target_session_attrs", "read-write");
         // This comes first, because a standby's configuration puts the replication user into the password file.
         let mut restore_commands = self.restore_commands_for_rewind().await;
-        let libpq = self.hand_over(conninfo, major).await;
+        let libpq = self.libpq_connection(conninfo, major).await;
         tracing::info!("running pg_rewind from {}", libpq.connstring);
 
         // Before PostgreSQL 15, `pg_rewind` looks for the configuration only in the data directory.
@@ -356,7 +359,7 @@ impl LocalPostgres {
             restore_commands.remove(0);
             program = program.arg("--restore-target-wal");
             if major >= 150_000 && settings.config_dir != settings.data_dir {
-                program = program.arg(format!("--config-file={}", shown(&self.paths().postgresql_conf)));
+                program = program.arg(format!("--config-file={}", path_text(&self.paths().postgresql_conf)));
             }
         }
         let extra = options::rewind(settings.replica_method_sections.get("rewind").unwrap_or(&serde_json::Value::Null));
@@ -367,9 +370,9 @@ impl LocalPostgres {
             .arg(&settings.data_dir)
             .args(["--source-server", &with_keepalives(&libpq.connstring, TCP_TIMEOUT)])
             .in_english()
-            .patience(STALL_TIMEOUT)
+            .with_stall_timeout(STALL_TIMEOUT)
             .env("PGOPTIONS", format!("{NEUTRAL_OPTIONS} -c statement_timeout=0"));
-        let program = libpq.give_to(program).outliving();
+        let program = libpq.apply_to(program).outliving();
         if cancel.is_cancelled() {
             return Attempt::Cancelled;
         }
@@ -394,7 +397,7 @@ impl LocalPostgres {
                     let not_started = [NotFound, PermissionDenied, ExecutableFileBusy, OutOfMemory, WouldBlock];
                     begun |= !matches!(&error, RunError::Io { source, .. } if not_started.contains(&source.kind()));
                     if !(half_rewound || begun) {
-                        self.remove_rewind_mark().await;
+                        self.remove_rewind_marker().await;
                     }
                     return Attempt::Failed { begun };
                 }

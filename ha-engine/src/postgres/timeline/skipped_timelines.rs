@@ -20,7 +20,7 @@ use crate::postgres::archiver::Archiver;
 use crate::postgres::client::connection::Target;
 use crate::postgres::client::session::Session;
 use crate::postgres::config::files;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 
 /// The content of a placeholder.
 const PLACEHOLDER: &str = "# Another node has used this number for a timeline that was abandoned.\n";
@@ -81,7 +81,7 @@ async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Tar
         let wal = data_dir.join("pg_wal");
         let Some((pending, is_due)) = blocking(move || unarchived(&wal)).await else { return };
         let delay = POLL_INTERVAL * (1 << attempts);
-        if is_due && let Ok((rows, _)) = session.query(&target, ARCHIVE_COMMAND, Deadline::after(PROGRAM)).await {
+        if is_due && let Ok((rows, _)) = session.query(&target, ARCHIVE_COMMAND, Deadline::after(PROGRAM_TIMEOUT)).await {
             if rows.first().and_then(|row| row.text(0)).is_none_or(str::is_empty) {
                 return;
             }
@@ -106,7 +106,7 @@ async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Tar
 /// Submits a placeholder to PostgreSQL's archiver. Returns whether it was archived.
 async fn archive(archiver: &Archiver, timeline: u32) -> bool {
     let name = file_name(timeline);
-    if archiver.offer(&name).await == Some(true) {
+    if archiver.submit(&name).await == Some(true) {
         tracing::info!("archived {name}, the history file of a skipped timeline ID");
         return true;
     }
@@ -117,7 +117,7 @@ async fn archive(archiver: &Archiver, timeline: u32) -> bool {
 }
 
 impl LocalPostgres {
-    pub(crate) async fn place_history_files(&self, taken: Timeline, deadline: Deadline) {
+    pub(crate) async fn write_history_placeholders(&self, taken: Timeline, deadline: Deadline) {
         let (wal, paths, modes) = (self.data_dir().join("pg_wal"), self.paths(), self.modes);
         let file = history_file(&wal, taken.0);
         if taken.0 == 1 || blocking(move || file.exists()).await {

@@ -12,7 +12,7 @@ use dcs_core::model::Timeline;
 use crate::cancel::Cancel;
 use crate::postgres::config::recovery::{LATEST, TARGET_TIMELINE};
 use crate::postgres::datadir::wal;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::observation::Upstream;
 
 /// The timeout for requests to the upstream.
@@ -38,7 +38,7 @@ impl LocalPostgres {
     }
 
     async fn timeline_to_pin(&self, cancel: &Cancel) -> Option<Timeline> {
-        let control = self.read_control_data(Deadline::after(PROGRAM)).await.ok()?;
+        let control = self.read_control_data(Deadline::after(PROGRAM_TIMEOUT)).await.ok()?;
         let own = control.checkpoint_timeline.max(control.minimum_recovery_timeline)?;
         let newest = self.newest_timeline(own, cancel).await;
         if newest == own {
@@ -70,7 +70,9 @@ impl LocalPostgres {
         for next in (1..=MAX_HISTORY_FILES).filter_map(|step| own.0.checked_add(step)).map(Timeline) {
             if self.read_history_file(next).await.is_none() {
                 let Some(command) = command.as_deref().filter(|command| !command.is_empty()) else { break };
-                let Ok(Some(content)) = self.fetch_from_archive(command, &next.history_file(), cancel, PROGRAM).await else { break };
+                let Ok(Some(content)) = self.fetch_from_archive(command, &next.history_file(), cancel, PROGRAM_TIMEOUT).await else {
+                    break;
+                };
                 self.save_history_file(next, content).await;
             }
             newest = next;

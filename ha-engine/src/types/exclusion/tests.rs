@@ -232,15 +232,17 @@ impl Model {
             Message::FailsafeRequest { from, to, number } => {
                 let defect = self.defect;
                 let me = &mut self.nodes[to];
-                if (defect == Defect::PromisesDuringLockRequest && me.exclusion.under_way) || defect == Defect::PromisesWhileHoldingLock {
-                    let (was_in_flight, ours_until) = (me.exclusion.under_way, me.exclusion.ours_until);
+                if (defect == Defect::PromisesDuringLockRequest && me.exclusion.request_in_flight)
+                    || defect == Defect::PromisesWhileHoldingLock
+                {
+                    let (was_in_flight, ours_until) = (me.exclusion.request_in_flight, me.exclusion.ours_until);
                     if defect == Defect::PromisesDuringLockRequest {
-                        me.exclusion.under_way = false;
+                        me.exclusion.request_in_flight = false;
                     } else {
                         me.exclusion.ours_until = None;
                     }
                     let promised = !me.primary && me.exclusion.answer(call(from), ttl, now).is_ok();
-                    (me.exclusion.under_way, me.exclusion.ours_until) = (was_in_flight, ours_until);
+                    (me.exclusion.request_in_flight, me.exclusion.ours_until) = (was_in_flight, ours_until);
                     self.messages.push(Message::FailsafeResponse { from: to, to: from, number, promised });
                     return;
                 }

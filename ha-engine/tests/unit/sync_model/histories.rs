@@ -3,12 +3,12 @@
 use super::*;
 
 /// Runs one history. Returns the number of steps needed to reach the goal at its end, or the violation.
-fn run_history(seed: u64, rules: Rules) -> Result<usize, Lost> {
+fn run_history(seed: u64, rules: Rules) -> Result<usize, Violation> {
     let mut world = World::new(seed, rules);
-    if world.dice.u8(0..4) != 0 {
+    if world.rng.u8(0..4) != 0 {
         world.settle()?;
     }
-    let events = world.dice.usize(30..200);
+    let events = world.rng.usize(30..200);
     for _ in 0..events {
         world.event()?;
         if rules == ALL {
@@ -29,9 +29,9 @@ fn run_history(seed: u64, rules: Rules) -> Result<usize, Lost> {
 }
 
 /// Runs `seeds` histories on all processors. Returns the highest number of steps needed to reach the goal, or the first violation.
-fn try_histories(seeds: u64, rules: Rules) -> Result<usize, (u64, Lost)> {
+fn try_histories(seeds: u64, rules: Rules) -> Result<usize, (u64, Violation)> {
     let workers = std::thread::available_parallelism().map_or(1, |count| u64::try_from(count.get()).unwrap_or(1));
-    let results: Vec<Result<usize, (u64, Lost)>> = std::thread::scope(|scope| {
+    let results: Vec<Result<usize, (u64, Violation)>> = std::thread::scope(|scope| {
         let work = |first: u64| {
             let mut max_moves = 0;
             for seed in (first..seeds).step_by(usize::try_from(workers).unwrap_or(1)) {
@@ -57,7 +57,7 @@ fn random_histories_keep_acknowledged_commits_and_converge() {
 /// Asserts that some history loses a commit under `rules`.
 fn assert_commits_are_lost(rules: Rules) {
     match try_histories(10_000, rules) {
-        Err((_, Lost::Commit { .. })) => {}
+        Err((_, Violation::Commit { .. })) => {}
         other => panic!("{other:?}"),
     }
 }

@@ -4,9 +4,9 @@
 //! `synchronous_standby_names` takes effect with a delay, and `/sync` writes may arrive late. Every promoted node must have every
 //! acknowledged commit. Disabling any one rule makes some history lose a commit.
 
+mod elections;
 mod histories;
 mod server;
-mod succession;
 
 use dcs_core::model::{ClusterView, Revision};
 use dcs_core::model::{HistoryLine, Lsn, Member, MemberName, SyncRecord, SyncState, Timeline};
@@ -14,7 +14,7 @@ use dcs_core::model::{HistoryLine, Lsn, Member, MemberName, SyncRecord, SyncStat
 use super::promotion::prepare;
 use super::quorum::{is_safe, quorum_of};
 use super::testing::member;
-use super::{Next, Scene, Wanted, awaits_voters, next_move};
+use super::{Next, StepInput, SyncSettings, awaits_voters, next_step};
 use crate::decide::election::elect::Verdict;
 use crate::decide::election::facts::{self, Election};
 use crate::decide::state::sync_proof::{Proof, Retention};
@@ -58,7 +58,7 @@ struct Node {
     /// Whether the node streams from the primary.
     streams: bool,
     /// The position that the node has acknowledged to the primary.
-    told: Option<u64>,
+    reported_position: Option<u64>,
 }
 
 impl Node {
@@ -127,7 +127,7 @@ struct Primary {
     /// Whether every write of `/sync` has a known outcome.
     confirmed: bool,
     /// The number of log records that have been acknowledged to clients.
-    answered: usize,
+    acknowledged_len: usize,
     /// The event count at the time of the promotion.
     since: usize,
     proof: Proof,
@@ -135,7 +135,7 @@ struct Primary {
 
 struct World {
     rules: Rules,
-    dice: fastrand::Rng,
+    rng: fastrand::Rng,
     nodes: Vec<Node>,
     members: Vec<Member>,
     cfg: GlobalConfig,
@@ -154,13 +154,13 @@ struct World {
     /// The number of events for which a new primary waits for its voters.
     voter_timeout: usize,
     /// The probability that a candidate reaches another node during an election, in eighths.
-    reach: u8,
+    reach_eighths: u8,
 }
 
 /// The violation that ended a history early.
 #[derive(Debug)]
 #[expect(dead_code, reason = "shown by a failing test")]
-enum Lost {
+enum Violation {
     /// A node was promoted without an acknowledged commit.
     Commit { node: MemberName, commit: u32, sync: SyncRecord },
     /// A possible winner may lack a commit that is being acknowledged (SAF9).
@@ -175,8 +175,8 @@ fn length(log: &[u32]) -> u64 {
 
 impl World {
     fn new(seed: u64, rules: Rules) -> Self {
-        let mut dice = fastrand::Rng::with_seed(seed);
-        let count = dice.usize(3..=5);
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let count = rng.usize(3..=5);
         let names: Vec<String> = ('a'..).take(count).map(String::from).collect();
         let node = |name: &String| Node {
             name: MemberName::from(name.as_str()),
@@ -185,19 +185,19 @@ impl World {
             history: Vec::new(),
             up: true,
             streams: false,
-            told: None,
+            reported_position: None,
         };
         let mut cfg = global(serde_json::json!({}));
-        cfg.synchronous_mode = if dice.u8(0..4) == 0 { SyncMode::On } else { SyncMode::Quorum };
-        cfg.synchronous_node_count = dice.u32(1..=2);
-        cfg.synchronous_mode_strict = dice.bool();
+        cfg.synchronous_mode = if rng.u8(0..4) == 0 { SyncMode::On } else { SyncMode::Quorum };
+        cfg.synchronous_node_count = rng.u32(1..=2);
+        cfg.synchronous_mode_strict = rng.bool();
         let primary = Primary {
             at: 0,
             text: String::new(),
             names: StandbyNames::default(),
             in_force: StandbyNames::default(),
             confirmed: false,
-            answered: 0,
+            acknowledged_len: 0,
             since: 0,
             proof: Proof::default(),
         };
@@ -215,15 +215,15 @@ impl World {
             acknowledged: Vec::new(),
             next: 0,
             events: 0,
-            weights: EVENTS.iter().map(|(event, weight)| (*event, weight * [1, 2, 4, 12][dice.usize(0..4)])).collect(),
-            voter_timeout: dice.usize(0..40),
-            reach: dice.u8(3..=8),
-            dice,
+            weights: EVENTS.iter().map(|(event, weight)| (*event, weight * [1, 2, 4, 12][rng.usize(0..4)])).collect(),
+            voter_timeout: rng.usize(0..40),
+            reach_eighths: rng.u8(3..=8),
+            rng,
         }
     }
 
     fn chance(&mut self, one_in: u32) -> bool {
-        self.dice.u32(0..one_in) == 0
+        self.rng.u32(0..one_in) == 0
     }
 
     fn number(&mut self) -> u32 {
@@ -241,15 +241,15 @@ impl World {
     }
 
     /// Delivers one of the writes that are in flight.
-    fn arrive(&mut self) {
+    fn deliver_late_write(&mut self) {
         if !self.late.is_empty() {
-            let (record, expected) = self.late.swap_remove(self.dice.usize(0..self.late.len()));
+            let (record, expected) = self.late.swap_remove(self.rng.usize(0..self.late.len()));
             self.put(record, expected);
         }
     }
 
     /// Checks that every possible winner has the commits that are being acknowledged.
-    fn check_safety(&self) -> Result<(), Lost> {
+    fn check_safety(&self) -> Result<(), Violation> {
         let Some(primary) = &self.primary else { return Ok(()) };
         let voters: Names = self.sync.standbys.iter().cloned().collect();
         let mine = self.sync.leader.as_ref() == Some(&self.nodes[primary.at].name);
@@ -257,7 +257,7 @@ impl World {
         if mine && is_safe(quorum_of(&self.sync), &voters, number, &named) {
             return Ok(());
         }
-        Err(Lost::Safety { sync: self.sync.clone(), in_force: primary.in_force.clone() })
+        Err(Violation::Safety { sync: self.sync.clone(), in_force: primary.in_force.clone() })
     }
 
     fn write(&mut self) {
@@ -265,7 +265,7 @@ impl World {
         if let Some(primary) = &self.primary {
             self.nodes[primary.at].log.push(number);
         }
-        self.answer();
+        self.acknowledge_commits();
     }
 
     /// Connects a standby, and rewinds the records that the primary does not have.
@@ -279,7 +279,7 @@ impl World {
         let common = node.log.iter().zip(&source.log).take_while(|(own, theirs)| own == theirs).count();
         node.log.truncate(common);
         node.take_timeline_of(&source);
-        (node.streams, node.told) = (true, None);
+        (node.streams, node.reported_position) = (true, None);
     }
 
     fn receive(&mut self, standby: usize, max_records: usize) {
@@ -294,27 +294,27 @@ impl World {
         }
     }
 
-    fn tell(&mut self, standby: usize) {
+    fn report_position(&mut self, standby: usize) {
         let node = &mut self.nodes[standby];
         if node.up && node.streams {
-            node.told = Some(length(&node.log));
+            node.reported_position = Some(length(&node.log));
         }
-        self.answer();
+        self.acknowledge_commits();
     }
 
     // ---- the agent of the primary ----------------------------------------------------------------------------------
 
-    fn wanted(&self) -> Wanted {
-        Wanted::of(&self.cfg)
+    fn wanted(&self) -> SyncSettings {
+        SyncSettings::of(&self.cfg)
     }
 
     /// Runs one step of the pass. Returns `false` if there was nothing to do.
-    fn make_move(&mut self) -> bool {
+    fn run_step(&mut self) -> bool {
         if self.rules.confirmed_key && self.primary.as_ref().is_some_and(|primary| !primary.confirmed) {
             self.revision += 1;
         }
         let expected = self.revision;
-        let times_out = self.late_writes && self.dice.u8(0..4) == 0;
+        let times_out = self.late_writes && self.rng.u8(0..4) == 0;
         let sample = self.sample();
         let Some(primary) = &self.primary else { return false };
         let led_by_me = self.sync.leader.as_ref() == Some(&self.nodes[primary.at].name) || !self.rules.key_before_promotion;
@@ -322,7 +322,7 @@ impl World {
         if early && awaits_voters(self.cfg.synchronous_mode, led_by_me, &primary.names, &sample) {
             return false;
         }
-        let scene = Scene {
+        let scene = StepInput {
             me: &self.nodes[primary.at].name.clone(),
             members: &self.members,
             wanted: self.wanted(),
@@ -331,8 +331,8 @@ impl World {
             proof: &primary.proof,
             extra: None,
         };
-        let retention = if self.rules.fresh_proof { Retention::of(self.cfg.synchronous_mode) } else { Retention::Careless };
-        let step = next_move(&scene, &primary.names, retention);
+        let retention = if self.rules.fresh_proof { Retention::of(self.cfg.synchronous_mode) } else { Retention::AlwaysKeep };
+        let step = next_step(&scene, &primary.names, retention);
         if let Some(primary) = &mut self.primary {
             (primary.proof, primary.confirmed) = (step.proof, true);
         }
@@ -347,10 +347,10 @@ impl World {
                     primary.confirmed = false;
                 }
                 // The fault that keeps the store from responding may also disconnect standbys.
-                if self.dice.bool() {
+                if self.rng.bool() {
                     for node in &mut self.nodes {
-                        if self.dice.bool() {
-                            (node.streams, node.told) = (false, None);
+                        if self.rng.bool() {
+                            (node.streams, node.reported_position) = (false, None);
                         }
                     }
                 }
@@ -367,7 +367,7 @@ impl World {
             self.nodes[primary.at].up = !crashed;
         }
         for node in &mut self.nodes {
-            (node.streams, node.told) = (false, None);
+            (node.streams, node.reported_position) = (false, None);
         }
     }
 
@@ -391,7 +391,7 @@ impl World {
         self.nodes.iter().enumerate().filter(|(index, node)| fits(*index, node)).map(|(index, _)| index).collect()
     }
 
-    fn event(&mut self) -> Result<(), Lost> {
+    fn event(&mut self) -> Result<(), Violation> {
         self.events += 1;
         let possible: Vec<(Event, u32, Vec<usize>)> = self
             .weights
@@ -399,29 +399,29 @@ impl World {
             .map(|(event, weight)| (*event, *weight, self.eligible_nodes(*event)))
             .filter(|(_, _, nodes)| !nodes.is_empty())
             .collect();
-        let mut drawn = self.dice.u32(0..possible.iter().map(|(_, weight, _)| weight).sum());
+        let mut drawn = self.rng.u32(0..possible.iter().map(|(_, weight, _)| weight).sum());
         let chosen = possible.iter().find(|(_, weight, _)| {
             let hit = drawn < *weight;
             drawn = drawn.saturating_sub(*weight);
             hit
         });
         let Some((event, _, nodes)) = chosen else { return Ok(()) };
-        let node = nodes[self.dice.usize(0..nodes.len())];
+        let node = nodes[self.rng.usize(0..nodes.len())];
         match event {
             Event::Write => self.write(),
             Event::Receive => {
-                let max_records = self.dice.usize(1..=6);
+                let max_records = self.rng.usize(1..=6);
                 self.receive(node, max_records);
-                if self.dice.bool() {
-                    self.tell(node);
+                if self.rng.bool() {
+                    self.report_position(node);
                 }
             }
-            Event::Report => self.tell(node),
-            Event::Move => drop(self.make_move()),
-            Event::Settle => self.settle_text(),
-            Event::Arrive => self.arrive(),
+            Event::Report => self.report_position(node),
+            Event::Move => drop(self.run_step()),
+            Event::Settle => self.apply_names(),
+            Event::Arrive => self.deliver_late_write(),
             Event::Connect => self.connect(node),
-            Event::Disconnect => (self.nodes[node].streams, self.nodes[node].told) = (false, None),
+            Event::Disconnect => (self.nodes[node].streams, self.nodes[node].reported_position) = (false, None),
             Event::RestartAgent => {
                 if let Some(primary) = &mut self.primary {
                     (primary.proof, primary.confirmed) = (Proof::default(), false);
@@ -433,24 +433,24 @@ impl World {
                 }
             }
             Event::LosePrimary => {
-                let crashed = self.dice.bool();
+                let crashed = self.rng.bool();
                 self.lose_primary(crashed);
             }
             Event::Down => {
                 self.nodes[node].up = false;
-                (self.nodes[node].streams, self.nodes[node].told) = (false, None);
+                (self.nodes[node].streams, self.nodes[node].reported_position) = (false, None);
             }
             Event::Up => self.nodes[node].up = true,
-            Event::Configure => match self.dice.u8(0..8) {
+            Event::Configure => match self.rng.u8(0..8) {
                 0 => {
                     let quorum = self.cfg.synchronous_mode == SyncMode::Quorum;
                     self.cfg.synchronous_mode = if quorum { SyncMode::On } else { SyncMode::Quorum };
                 }
-                1..4 => self.cfg.synchronous_node_count = self.dice.u32(1..=2),
-                _ => self.cfg.synchronous_mode_strict = self.dice.bool(),
+                1..4 => self.cfg.synchronous_node_count = self.rng.u32(1..=2),
+                _ => self.cfg.synchronous_mode_strict = self.rng.bool(),
             },
             Event::Tag => {
-                let nosync = self.dice.bool();
+                let nosync = self.rng.bool();
                 self.members[node].record.tags.0.insert("nosync".to_owned(), nosync.into());
             }
             Event::Race => self.race(node, true)?,
@@ -465,19 +465,19 @@ impl World {
                 self.connect(index);
             }
             self.receive(index, 10_000);
-            self.tell(index);
+            self.report_position(index);
         }
     }
 
     /// Brings every node up, connects it, and returns the number of steps needed to reach the goal.
-    fn settle(&mut self) -> Result<usize, Lost> {
+    fn settle(&mut self) -> Result<usize, Violation> {
         for index in 0..self.nodes.len() {
             self.nodes[index].up = true;
             self.members[index].record.tags.0.clear();
         }
         self.late_writes = false;
         while !self.late.is_empty() {
-            self.arrive();
+            self.deliver_late_write();
         }
         for _ in 0..2 {
             for index in 0..self.nodes.len() {
@@ -485,7 +485,7 @@ impl World {
             }
         }
         if self.primary.is_none() {
-            return Err(Lost::Leader { sync: self.sync.clone() });
+            return Err(Violation::Leader { sync: self.sync.clone() });
         }
         // A value left over from a mode change takes one more step.
         let primary = self.primary.as_ref();
@@ -494,15 +494,15 @@ impl World {
             _ => primary.names.kind == Kind::Quorum || self.sync.quorum > 0,
         });
         let (mut moves, mut idle) = (0_usize, 0);
-        self.settle_text();
+        self.apply_names();
         self.sync_all_standbys();
         while idle < 3 {
-            if self.make_move() {
+            if self.run_step() {
                 (moves, idle) = (moves + 1, 0);
             } else {
                 idle += 1;
             }
-            self.settle_text();
+            self.apply_names();
             self.sync_all_standbys();
             assert!(moves < 20, "the goal is not reached: /sync {:?}, {:?}", self.sync, self.primary.as_ref().map(|primary| &primary.text));
         }

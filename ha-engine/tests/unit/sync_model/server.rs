@@ -20,7 +20,7 @@ impl World {
                     }
                     Kind::Priority | Kind::Off => SyncWord::Potential,
                 };
-                let position = node.told.map(Lsn);
+                let position = node.reported_position.map(Lsn);
                 Walsender { application_name: node.name.to_string(), sync, written: position, flushed: position, replayed: position }
             })
             .collect()
@@ -38,12 +38,12 @@ impl World {
     }
 
     /// Acknowledges commits to clients, in order, as far as the standbys have confirmed them.
-    pub(super) fn answer(&mut self) {
+    pub(super) fn acknowledge_commits(&mut self) {
         let senders = self.walsenders();
         let Some(primary) = &mut self.primary else { return };
         let log = &self.nodes[primary.at].log;
-        while let Some(commit) = log.get(primary.answered) {
-            let position = Lsn(u64::try_from(primary.answered).expect("the length fits in u64") + 1);
+        while let Some(commit) = log.get(primary.acknowledged_len) {
+            let position = Lsn(u64::try_from(primary.acknowledged_len).expect("the length fits in u64") + 1);
             let has = |sender: &&Walsender| sender.flushed.is_some_and(|flushed| flushed >= position);
             let number = primary.in_force.number;
             let enough = match primary.in_force.kind {
@@ -55,7 +55,7 @@ impl World {
                 break;
             }
             self.acknowledged.push(*commit);
-            primary.answered += 1;
+            primary.acknowledged_len += 1;
         }
     }
 
@@ -65,15 +65,15 @@ impl World {
             (primary.text, primary.names) = (text.to_owned(), names);
         }
         // The setting either takes effect in all processes immediately, or is delayed.
-        if self.dice.bool() {
-            self.settle_text();
+        if self.rng.bool() {
+            self.apply_names();
         }
     }
 
-    pub(super) fn settle_text(&mut self) {
+    pub(super) fn apply_names(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.in_force = primary.names.clone();
         }
-        self.answer();
+        self.acknowledge_commits();
     }
 }

@@ -65,7 +65,7 @@ async fn repair_logins(node: &Node) -> Result<()> {
 }
 
 /// The agent's login probe meets the limit for longer than `hang_timeout`, which must cause nothing.
-/// Covered in CI by `only_internal_errors_count_and_are_probed_in_every_round`.
+/// Covered in CI by `only_internal_errors_are_reported_and_retried_at_once`.
 #[scenario(extended(etcd), versions)]
 async fn primary_without_free_connections_stays_until_a_switchover(store: StoreKind) -> Result<()> {
     let Some(mut cluster) = cluster_of_two(store).await? else { return Ok(()) };
@@ -118,7 +118,7 @@ async fn former_primary_is_rewound_through_a_reserved_connection(store: StoreKin
     cluster.finish(UNREPLICATED).await
 }
 
-/// Covered in CI by `leader_that_fails_logins_requests_a_switchover_to_a_healthy_standby`.
+/// Covered in CI by `login_failures_request_switchover_to_healthy_standby`.
 #[scenario(extended(etcd), safety, versions)]
 async fn primary_that_fails_logins_switches_over_once_a_standby_admits_them(store: StoreKind) -> Result<()> {
     let Some(mut cluster) = cluster_of_two(store).await? else { return Ok(()) };

@@ -42,7 +42,7 @@ async fn full_disk_and_no_primary() -> Result<()> {
 }
 
 /// The disks fill twice. The second time not even Raft can write, so the slot can only be removed after the restart.
-/// Covered in CI by `only_a_start_on_a_full_volume_releases_half`.
+/// Covered in CI by `start_releases_half_of_reserve_only_on_full_volume`.
 #[scenario(extended)]
 async fn reserve_brings_back_a_primary_twice() -> Result<()> {
     const RESERVE: &str = "stat -c %s /var/lib/postgresql/*/*/data.reserve";

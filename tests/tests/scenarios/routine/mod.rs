@@ -228,7 +228,7 @@ async fn copied_leader_data_starts_a_new_synchronous_cluster(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners`.
+/// Covered in CI by `bootstrap_waits_for_members_with_data_and_raft_partners`.
 #[scenario(extended(raft), safety)]
 async fn empty_nodes_wait_for_unregistered_raft_partner(store: StoreKind) -> Result<()> {
     let trusting = json!({"postgresql": {"pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 trust"]}});

@@ -14,7 +14,7 @@ use crate::usage::check::{eventually_finds, eventually_no_findings};
 
 const PATRONI: &str = "Patroni recreates the slot";
 
-/// Covered in CI by `an_operator_gets_a_new_slot_by_dropping_it_or_by_removing_its_entry_for_a_while`.
+/// Covered in CI by `slot_is_recreated_after_operator_removes_it`.
 /// Must hold: quorate_logical_slots_lost
 #[scenario(extended(etcd), safety)]
 async fn invalidated_slot_stays_until_operator_drops_it(store: StoreKind) -> Result<()> {
@@ -44,7 +44,7 @@ async fn invalidated_slot_stays_until_operator_drops_it(store: StoreKind) -> Res
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_primary_creates_only_a_slot_that_has_never_existed`.
+/// Covered in CI by `primary_creates_only_slots_that_never_existed`.
 #[scenario(extended(etcd), safety)]
 async fn new_primary_does_not_create_unreceived_slot(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
@@ -73,7 +73,7 @@ async fn new_primary_does_not_create_unreceived_slot(store: StoreKind) -> Result
 }
 
 /// The candidate is a new replica. After the switchover, the consumer still receives the changes that were pending.
-/// Covered in CI by `without_such_a_candidate_a_switchover_waits_and_is_then_refused_with_the_reason`.
+/// Covered in CI by `switchover_without_usable_slots_is_refused_after_waiting`.
 /// Must hold: quorate_logical_slots_unusable
 #[scenario(extended(etcd), safety)]
 async fn switchover_waits_for_candidates_logical_slot(store: StoreKind) -> Result<()> {
@@ -110,7 +110,7 @@ async fn switchover_waits_for_candidates_logical_slot(store: StoreKind) -> Resul
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_mistake_in_the_configuration_drops_nothing_and_the_slots_keep_advancing`.
+/// Covered in CI by `invalid_config_keeps_slots_and_advances_them`.
 #[scenario(extended(etcd), safety)]
 async fn only_valid_entries_change_an_existing_slot(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {

@@ -68,7 +68,7 @@ async fn eventually_has_waited_long(leader: &Node) -> Result<()> {
     .await
 }
 
-/// Covered in CI by `a_switchover_waits_for_a_consumer_that_catches_up`.
+/// Covered in CI by `switchover_waits_while_logical_consumer_catches_up`.
 #[scenario(extended(etcd), safety)]
 async fn switchover_waits_for_a_busy_subscriber(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({})).await?;

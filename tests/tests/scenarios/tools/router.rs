@@ -96,7 +96,7 @@ async fn restarted_router_resumes_pgbouncer_after_any_step(store: StoreKind) -> 
 }
 
 /// The acting agent is killed at each step of a switchover.
-/// Covered in CI by `a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires`.
+/// Covered in CI by `hold_ends_when_primary_accepts_writes_or_lease_expires`.
 #[scenario(extended(etcd), safety)]
 async fn router_resumes_by_deadline_after_agent_kill(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
@@ -119,7 +119,7 @@ async fn router_resumes_by_deadline_after_agent_kill(store: StoreKind) -> Result
     cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `every_state_of_pgbouncer_has_a_step_towards_the_wanted_one`.
+/// Covered in CI by `next_step_leads_to_wanted_state_from_every_state`.
 #[scenario(extended(etcd), safety)]
 async fn router_never_resumes_an_operators_pause(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {

@@ -121,7 +121,7 @@ async fn deploy_adds_virtual_ip_and_database_and_moves_members() -> Result<()> {
 }
 
 /// A node and the router have names with only an IPv6 address. The other nodes have an IPv6 and an IPv4 address.
-/// Covered in CI by `member_with_a_name_listens_on_both_address_families`.
+/// Covered in CI by `member_with_dns_name_listens_on_ipv4_and_ipv6`.
 #[scenario(extended)]
 async fn cluster_with_ipv6_names_and_addresses_fails_over() -> Result<()> {
     let Some(hosts) = start_hosts(&[1, 2, 3, 4]).await? else { return Ok(()) };

@@ -10,7 +10,7 @@ use super::start_hosts;
 const CTL: &str = "quoratectl -c main/quoratectl.yml";
 
 /// Two nodes and a witness boot before their storage. Afterwards a standby is reinitialized, and then replaced on a blank volume.
-/// Covered in CI by `missing_volume_is_named_with_the_way_out`.
+/// Covered in CI by `missing_volume_is_reported_with_remedy`.
 #[scenario(extended)]
 async fn hosts_without_their_volumes_wait_and_then_continue() -> Result<()> {
     let Some(hosts) = start_hosts(&[1, 2, 3]).await? else { return Ok(()) };

@@ -23,7 +23,7 @@ impl Planner<'_> {
     pub(super) fn change_members(&mut self, live: &mut Live) -> Result<()> {
         let cluster = self.cluster;
         let is_expected = |member: &Member| self.pending.is_creation || self.pending.joining.contains(&member.name);
-        let has_not_joined = |member: &&Member| is_expected(member) && live.missing_to_join(cluster, member).is_some();
+        let has_not_joined = |member: &&Member| is_expected(member) && live.reason_not_joined(cluster, member).is_some();
         let started = Vec::from_iter(self.members(|host| !host.is_new && host.is_running).filter(has_not_joined));
         let (successors, joiners): (Vec<_>, Vec<_>) = self.new_members().partition(|member| cluster.predecessor_of(member).is_some());
         let changes_voters_or_nodes = self.new_members().chain(&self.pending.leaving).any(|member| member.kind != Kind::Router);
@@ -46,7 +46,7 @@ impl Planner<'_> {
         }
         // A member that is down leaves first, because that is always safe and may allow another member to stop.
         let mut leaving = Vec::from_iter(&self.observed.leaving);
-        let precedes = |old: &Member, new: &Member| old.name == new.name || old.has_ports_of(new);
+        let precedes = |old: &Member, new: &Member| old.name == new.name || old.shares_ports_with(new);
         leaving.sort_by_key(|(old, _)| (live.responds(cluster, old), !successors.iter().any(|new| precedes(old, new))));
         for (position, (old, presence)) in leaving.iter().enumerate() {
             self.leave(old, presence, live)?;
@@ -84,7 +84,7 @@ impl Planner<'_> {
 
     fn leave(&mut self, member: &Member, presence: &Presence, live: &mut Live) -> Result<()> {
         let (cluster, Member { name, host, .. }) = (self.cluster, member);
-        let has_successor_here = cluster.members.iter().any(|new| new.has_ports_of(member));
+        let has_successor_here = cluster.members.iter().any(|new| new.shares_ports_with(member));
         if *presence != Presence::Active && !has_successor_here && live.responds(cluster, member) {
             let cause = if let Presence::Unknown(reason) = presence { reason } else { "systemd does not run it" };
             bail!("{name} still runs on {host}, and cannot be stopped: {cause}\n\nhint: stop it by hand, or power that host off");

@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::Use;
-use crate::cli::bundle::pgbackrest::ensure_key_stays;
+use super::RepositoryUse;
+use crate::cli::bundle::pgbackrest::ensure_key_unchanged;
 use crate::cli::cluster::Cluster;
 use crate::cli::directory::{self, Directory};
 use crate::cli::init::{Options, credentials};
@@ -19,7 +19,7 @@ fn read_key(file: &str) -> Result<String> {
 /// Stores the key of `--from-key`. A different key from an earlier run is moved aside.
 pub(in crate::cli::init) fn store_origin_key(options: &Options, directory: &mut Directory) -> Result<()> {
     let Some(file) = &options.from_key else { return Ok(()) };
-    let (name, key) = (Use::Recovery.encryption_key(), read_key(file).context("cannot use --from-key")?);
+    let (name, key) = (RepositoryUse::Recovery.encryption_key(), read_key(file).context("cannot use --from-key")?);
     match directory.read_if_present(name)? {
         Some(present) if present.trim() == key => return Ok(()),
         Some(_) => directory.set_aside(name),
@@ -30,13 +30,18 @@ pub(in crate::cli::init) fn store_origin_key(options: &Options, directory: &mut 
 }
 
 /// Decides whether the cluster's repository is encrypted, and stores its key. `was_encrypted` refers to the repository before this run.
-pub(in crate::cli::init) fn settle(options: &Options, cluster: &mut Cluster, was_encrypted: bool, directory: &mut Directory) -> Result<()> {
+pub(in crate::cli::init) fn configure(
+    options: &Options,
+    cluster: &mut Cluster,
+    was_encrypted: bool,
+    directory: &mut Directory,
+) -> Result<()> {
     let Some(repository) = cluster.backups.clone() else {
         ensure!(options.encrypt.is_none(), "--encrypt needs a repository\n\nhint: pass --backup-repo too");
         return Ok(());
     };
     let is_deployed = !cluster.pending.has_new_repository || cluster.pending.former_repository.as_ref() == Some(&repository);
-    let origin = cluster.origin.as_ref().filter(|origin| origin.cluster == cluster.name && origin.repository.may_be(&repository));
+    let origin = cluster.origin.as_ref().filter(|origin| origin.cluster == cluster.name && origin.repository.may_be_same_as(&repository));
     let continues_encrypted_origin = origin.is_some_and(|origin| origin.is_encrypted);
     let has_plain_backups = !cluster.encrypts_backups() && (is_deployed || (origin.is_some() && !continues_encrypted_origin));
     if has_plain_backups {
@@ -52,14 +57,14 @@ pub(in crate::cli::init) fn settle(options: &Options, cluster: &mut Cluster, was
         return Ok(());
     }
 
-    let name = Use::Backup.encryption_key();
+    let name = RepositoryUse::Backup.encryption_key();
     let given = match &options.encrypt {
         Some(Some(file)) => Some(read_key(file).context("cannot use --encrypt")?),
-        _ if continues_encrypted_origin => directory.read_if_present(Use::Recovery.encryption_key())?,
+        _ if continues_encrypted_origin => directory.read_if_present(RepositoryUse::Recovery.encryption_key())?,
         _ => None,
     };
     match (directory.read_if_present(name)?, given) {
-        (Some(present), Some(given)) => ensure_key_stays(&directory.path_of(name), Some(&present), &given)?,
+        (Some(present), Some(given)) => ensure_key_unchanged(&directory.path_of(name), Some(&present), &given)?,
         (Some(_), None) => {}
         (None, Some(given)) => directory.create(name, given),
         (None, None) => {

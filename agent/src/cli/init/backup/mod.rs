@@ -16,12 +16,12 @@ use crate::config::time_target;
 
 /// The purpose for which a cluster uses a repository.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Use {
+pub(super) enum RepositoryUse {
     Backup,
     Recovery,
 }
 
-impl Use {
+impl RepositoryUse {
     /// Returns the file name of the administrator's copy of the S3 keys, which is kept for nodes that are added later.
     pub(super) fn keys_file(self) -> &'static str {
         match self {
@@ -64,7 +64,7 @@ impl Use {
     fn read(self, text: &str, known: Option<&Repository>, files: &mut Files) -> Result<Repository> {
         let (repository, Access { keys, ca }) = Repository::read(text)?;
         files.extend(ca.map(|ca| (self.ca_file().to_owned(), ca)));
-        let keeps_keys = keys.is_none() && known.is_some_and(|known| known.may_be(&repository));
+        let keeps_keys = keys.is_none() && known.is_some_and(|known| known.may_be_same_as(&repository));
         if repository.directory().is_none() && !keeps_keys {
             files.insert(self.keys_file().to_owned(), keys.map_or_else(|| repository.default_keys(), Ok)?);
         }
@@ -73,7 +73,7 @@ impl Use {
 }
 
 /// Returns the files that a node needs to access `repository`, built from the copies in `directory`.
-pub(super) fn node_files(usage: Use, repository: &Repository, is_encrypted: bool, directory: &Directory) -> Result<Files> {
+pub(super) fn node_files(usage: RepositoryUse, repository: &Repository, is_encrypted: bool, directory: &Directory) -> Result<Files> {
     let mut files = Files::new();
     if repository.directory().is_none() {
         files.insert(usage.keys_on_node().to_owned(), format!("[global]\n{}", directory.read(usage.keys_file())?));
@@ -86,14 +86,20 @@ pub(super) fn node_files(usage: Use, repository: &Repository, is_encrypted: bool
 
 /// Returns the repository of `--backup-repo`, and adds its keys and CA to `files`.
 pub(super) fn destination(options: &Options, known: Option<&Repository>, files: &mut Files) -> Result<Option<Repository>> {
-    options.backup_repo.as_deref().map(|text| Use::Backup.read(text, known, files)).transpose().context("cannot use --backup-repo")
+    options
+        .backup_repo
+        .as_deref()
+        .map(|text| RepositoryUse::Backup.read(text, known, files))
+        .transpose()
+        .context("cannot use --backup-repo")
 }
 
 /// Returns the backup of `--from-backup`, and adds its keys and CA to `files`. With `is_local`, the nodes share this machine's file
 /// system, so a repository directory must exist here.
 pub(super) fn origin(options: &Options, known: Option<&Origin>, is_local: bool, files: &mut Files) -> Result<Option<Origin>> {
     let Some(text) = &options.from_backup else { return Ok(None) };
-    let repository = Use::Recovery.read(text, known.map(|origin| &origin.repository), files).context("cannot use --from-backup")?;
+    let repository =
+        RepositoryUse::Recovery.read(text, known.map(|origin| &origin.repository), files).context("cannot use --from-backup")?;
     let cluster = options.from_cluster.as_ref().unwrap_or(&options.name).clone();
     match (repository.visible_clusters(), repository.directory()) {
         (Some(names), _) if !names.is_empty() => ensure!(
@@ -114,7 +120,7 @@ pub(super) fn origin(options: &Options, known: Option<&Origin>, is_local: bool, 
 /// Refuses to archive a recovered cluster into its origin's stanza. If the former cluster still ran, both would write the same WAL files,
 /// and each would expire the other's backups.
 pub(super) fn ensure_not_origin(name: &str, repository: &Repository, origin: Option<&Origin>, options: &Options) -> Result<()> {
-    let is_origin = origin.is_some_and(|origin| origin.cluster == name && origin.repository.may_be(repository));
+    let is_origin = origin.is_some_and(|origin| origin.cluster == name && origin.repository.may_be_same_as(repository));
     ensure!(
         !is_origin || options.reuse_repo,
         "the former cluster `{name}` has its backups in {repository}, and may still be running\n\n\

@@ -2,27 +2,31 @@
 
 use serde_json::{Value, json};
 
-use super::{Repository, Use};
+use super::{Repository, RepositoryUse};
 use crate::cli::cluster::{Cluster, Member};
-use crate::config::HERE;
+use crate::config::HERE_PLACEHOLDER;
 
 /// Changes a node's `settings` from those of this version to those of format 2.
 pub(in crate::cli::init) fn use_scripts(settings: &mut Value, cluster: &Cluster, repository: &Repository) {
-    let ca = if repository.has_own_ca() { format!(" --repo1-storage-ca-file={HERE}/{}", Use::Backup.ca_file()) } else { String::new() };
-    let options = format!("--config={HERE}/pgbackrest.conf{ca} --stanza={}", cluster.name);
+    let ca = if repository.has_own_ca() {
+        format!(" --repo1-storage-ca-file={HERE_PLACEHOLDER}/{}", RepositoryUse::Backup.ca_file())
+    } else {
+        String::new()
+    };
+    let options = format!("--config={HERE_PLACEHOLDER}/pgbackrest.conf{ca} --stanza={}", cluster.name);
     let target = "--pg1-path={datadir} --tablespace-map-all={tablespaces} --type={type} --target={target} --target-timeline={timeline}";
     let scripts = json!({
         "postgresql": {
             "parameters": {
                 "archive_mode": "on",
-                "archive_command": format!("sh {HERE}/probe.sh 10 {options} && sh {HERE}/archive.sh {options} %p"),
+                "archive_command": format!("sh {HERE_PLACEHOLDER}/probe.sh 10 {options} && sh {HERE_PLACEHOLDER}/archive.sh {options} %p"),
                 "archive_timeout": "60s",
             },
-            "recovery_conf": {"restore_command": format!("sh {HERE}/probe.sh 3 {options} && pgbackrest {options} archive-get %f \"%p\"")},
+            "recovery_conf": {"restore_command": format!("sh {HERE_PLACEHOLDER}/probe.sh 3 {options} && pgbackrest {options} archive-get %f \"%p\"")},
         },
         "quorate": {
             "backup": null,
-            "backup_command": format!("sh {HERE}/backup.sh {options}"),
+            "backup_command": format!("sh {HERE_PLACEHOLDER}/backup.sh {options}"),
             "restore_method": format!("pgbackrest {options} {target} restore"),
             "upgrade_hook": format!("pgbackrest {options} --no-online stanza-upgrade"),
         },

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Origin, Repository, Use};
+use super::{Origin, Repository, RepositoryUse};
 use crate::cli::bundle::Layer;
 use crate::cli::cluster::Cluster;
 
@@ -19,25 +19,25 @@ pub(in crate::cli::init) fn parameters(cluster: &Cluster) -> Vec<String> {
 /// Returns the backup entries of the `quorate` section.
 pub(in crate::cli::init) fn backup(cluster: &Cluster) -> Vec<String> {
     let Some(repository) = &cluster.backups else { return Vec::new() };
-    let file = format!("config_file: {}  # the agent writes it", Use::Backup.configuration());
-    section("backup", settings(Use::Backup, repository).into_iter().chain([file]))
+    let file = format!("config_file: {}  # the agent writes it", RepositoryUse::Backup.configuration());
+    section("backup", settings(RepositoryUse::Backup, repository).into_iter().chain([file]))
 }
 
 /// Returns the entry of `quorate.secret_files` for the cluster's encryption key.
 pub(in crate::cli::init) fn secret(cluster: &Cluster) -> Option<(String, String)> {
-    cluster.encrypts_backups().then(|| ("quorate.backup.encryption_key".to_owned(), Use::Backup.encryption_key().to_owned()))
+    cluster.encrypts_backups().then(|| ("quorate.backup.encryption_key".to_owned(), RepositoryUse::Backup.encryption_key().to_owned()))
 }
 
 /// Returns the entries of the `quorate` section that the recovery of `origin` needs in addition to `recovery`.
 pub(in crate::cli::init) fn recovery_secret(origin: &Origin) -> Vec<String> {
-    let entry = format!("secret_files: {{quorate.recovery.source.encryption_key: {}}}", Use::Recovery.encryption_key());
+    let entry = format!("secret_files: {{quorate.recovery.source.encryption_key: {}}}", RepositoryUse::Recovery.encryption_key());
     Vec::from_iter(origin.is_encrypted.then_some(entry))
 }
 
 /// Returns the entries of `quorate.recovery` that locate the backup.
 pub(in crate::cli::init) fn recovery(origin: &Origin) -> Vec<String> {
     let stanza = format!("stanza: {}", json!(origin.cluster));
-    let mut entries = section("source", settings(Use::Recovery, &origin.repository).into_iter().chain([stanza]));
+    let mut entries = section("source", settings(RepositoryUse::Recovery, &origin.repository).into_iter().chain([stanza]));
     entries.extend(origin.time.iter().map(|time| format!("target_time: {}", json!(time))));
     entries.extend(origin.timeline.map(|timeline| format!("target_timeline: {timeline}")));
     entries.extend(origin.may_reuse_stanza.then(|| "reuse_repository: true".to_owned()));
@@ -48,7 +48,7 @@ fn section(name: &str, entries: impl Iterator<Item = String>) -> Vec<String> {
     [format!("{name}:")].into_iter().chain(entries.map(|entry| format!("  {entry}"))).collect()
 }
 
-fn settings(usage: Use, repository: &Repository) -> Vec<String> {
+fn settings(usage: RepositoryUse, repository: &Repository) -> Vec<String> {
     let mut entries = vec![format!("repository: {}", json!(repository.to_string()))];
     let mut included = Vec::new();
     if let Repository::S3(bucket) = repository {

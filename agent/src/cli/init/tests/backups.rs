@@ -106,7 +106,7 @@ async fn encryption_key_is_kept_across_repository_changes() {
     let (out, other) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     fs::write(&other, "another key\n").unwrap();
     init(out.path(), &format!("{THREE} --backup-repo /mnt/plain")).await.unwrap();
-    later::deploy(out.path());
+    existing::deploy(out.path());
     assert!(init(out.path(), "main --encrypt").await.unwrap_err().to_string().contains("only a new repository"));
 
     assert!(init(out.path(), "main --backup-repo /mnt/a --encrypt").await.unwrap().contains("a recovery needs it"));
@@ -117,7 +117,7 @@ async fn encryption_key_is_kept_across_repository_changes() {
     assert!(!is_encrypted());
     for change in ["--backup-repo /mnt/a", "--encrypt", "--rotate-passwords --renew", "--backup-repo /mnt/b"] {
         init(out.path(), &format!("main {change}")).await.unwrap();
-        later::deploy(out.path());
+        existing::deploy(out.path());
         assert!(is_encrypted(), "{change}");
     }
     let error = init(out.path(), &format!("main --backup-repo /mnt/c --encrypt={}", other.path().display())).await.unwrap_err();

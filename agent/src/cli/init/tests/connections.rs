@@ -1,6 +1,6 @@
 //! Tests the connection settings for applications, and the generated PgBouncer files.
 
-use super::later::{RECORD_OF_FORMAT_1, cluster_with_a_router, deploy, downgrade};
+use super::existing::{RECORD_OF_FORMAT_1, cluster_with_a_router, deploy, downgrade};
 use super::*;
 
 /// Returns the variables of a generated file, as a shell reads them.

@@ -1,6 +1,6 @@
 mod backups;
 mod connections;
-mod later;
+mod existing;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -97,7 +97,7 @@ async fn agents_do_not_log_in_as_postgres() {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), THREE).await.unwrap();
     let node = load(out.path().join("n1/patroni.yml"));
-    let administrator = &load(out.path().join(CONTROL_TOOL))["postgresql"]["authentication"]["superuser"];
+    let administrator = &load(out.path().join(CTL_CONFIG))["postgresql"]["authentication"]["superuser"];
     let expected = json!({"username": "postgres", "password": administrator["password"]});
     assert_eq!(node["quorate"]["bootstrap_superuser"], expected);
     assert_eq!(administrator["username"], "postgres");
@@ -320,7 +320,7 @@ fn adopted_access_rules_are_dynamic_unless_secret() {
             "data_directory": path(""), "config_file": path("postgresql.conf"), "hba_file": path("rules"),
             "ident_file": path("rules"), "port": "5432", "listen_addresses": "localhost", "work_mem": "1MB",
         });
-        let mut cluster = Cluster::parse(later::RECORD_OF_FORMAT_1).unwrap();
+        let mut cluster = Cluster::parse(existing::RECORD_OF_FORMAT_1).unwrap();
         cluster.adopted = Some(adopt::describe("n1", String::new(), serde_json::from_value(parameters).unwrap()).unwrap());
         cluster.members[0].is_founder = true;
         let file = render::files(&cluster, &cluster.members[0], "/").remove("patroni.yml").unwrap();

@@ -148,7 +148,7 @@ fn switchover_without_candidates_is_rejected() {
 #[test]
 fn each_outcome_has_its_status_and_message() {
     let (b, c) = (MemberName::from("b"), MemberName::from("c"));
-    let led = Outcome::Led(b.clone());
+    let led = Outcome::NewLeader(b.clone());
     for (outcome, kind, candidate, status, text) in [
         (&led, Kind::Switchover, None, 200, "Successfully switched over to \"b\""),
         (&led, Kind::Failover, Some(&b), 200, "Successfully failed over to \"b\""),
@@ -171,7 +171,7 @@ fn each_outcome_has_its_status_and_message() {
             "Failover status unknown after 20 seconds; operation may still be in progress",
         ),
     ] {
-        let (found, sentence) = outcome.sentence(kind, candidate);
+        let (found, sentence) = outcome.to_response(kind, candidate);
         assert_eq!((found.as_u16(), sentence.as_str()), (status, text));
     }
 }

@@ -21,7 +21,7 @@ const NEXT_CYCLE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// This member has become the leader.
-    Led(MemberName),
+    NewLeader(MemberName),
     /// The request is gone and the leader has not changed.
     Failed,
     /// The wait timed out after this time.
@@ -65,7 +65,7 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             let snapshot = snapshots.borrow_and_update().clone();
             let view = snapshot.view.as_ref().filter(|_| snapshot.view_loaded_at.is_some_and(|at| at > written_at));
             match view.map(|view| classify(view, before.as_ref())) {
-                Some(Observation::NewLeader(by)) => return Outcome::Led(by),
+                Some(Observation::NewLeader(by)) => return Outcome::NewLeader(by),
                 Some(Observation::Pending) => seen = true,
                 // Read the store again: that view may predate the write.
                 Some(Observation::Gone) if seen => next_load = Instant::now(),
@@ -86,7 +86,7 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
         next_load = Instant::now() + PERIOD;
         match app.handle.load_view(Deadline::at(end.min(next_load + PERIOD))).await {
             Ok(view) => match classify(&view, before.as_ref()) {
-                Observation::NewLeader(by) => return Outcome::Led(by),
+                Observation::NewLeader(by) => return Outcome::NewLeader(by),
                 Observation::Pending => seen = true,
                 Observation::Gone if seen || started.elapsed() >= PERIOD => {
                     if before.as_ref() == Some(&app.handle.me) {

@@ -1,16 +1,16 @@
 use super::*;
 
-const SWITCHOVER: Demands = Demands { awaits_archiver: true, may_refuse: true };
+const SWITCHOVER: CatchUpPolicy = CatchUpPolicy { awaits_archiver: true, may_refuse: true };
 /// The WAL position at the first sample.
 const START: u64 = 1_000_000;
 
 /// Samples once a second, and returns the second and the step that end the wait.
-fn run(exposure: Exposure, demands: Demands, sample: impl Fn(u64) -> Backlog) -> (u64, Step) {
+fn run(exposure: Exposure, demands: CatchUpPolicy, sample: impl Fn(u64) -> Backlog) -> (u64, Step) {
     let mut catch_up = CatchUp::default();
     for second in 0..10_000 {
         let backlog = sample(second);
         for sender in &backlog.senders {
-            if !catch_up.knows(sender) {
+            if !catch_up.contains(sender) {
                 catch_up.add(sender, exposure);
             }
         }
@@ -73,7 +73,7 @@ fn only_at_risk_consumer_blocks_switchover() {
     let falls_behind = |second: u64| with_consumer(second, second * 50, second);
     let (second, step) = run(Exposure::AtRisk, SWITCHOVER, falls_behind);
     assert!(second == 15 && is_refusal(&step, "is not catching up"), "{second} {step:?}");
-    assert_eq!(run(Exposure::AtRisk, Demands { may_refuse: false, ..SWITCHOVER }, falls_behind), (15, Step::Proceed));
+    assert_eq!(run(Exposure::AtRisk, CatchUpPolicy { may_refuse: false, ..SWITCHOVER }, falls_behind), (15, Step::Proceed));
     assert_eq!(run(Exposure::Resumable, SWITCHOVER, falls_behind), (2, Step::Proceed));
     assert_eq!(run(Exposure::Member, SWITCHOVER, falls_behind), (0, Step::Proceed));
 }
@@ -94,7 +94,7 @@ fn stop_waits_only_for_progressing_archiver() {
     let archive = |unarchived: u64, is_archiver_failing: bool| Backlog { unarchived, is_archiver_failing, ..Backlog::default() };
     let steady = |second: u64| archive(100 - second / 10, false);
     assert_eq!(run(Exposure::Member, SWITCHOVER, steady), (990, Step::Proceed));
-    assert_eq!(run(Exposure::Member, Demands { awaits_archiver: false, ..SWITCHOVER }, steady), (0, Step::Proceed));
+    assert_eq!(run(Exposure::Member, CatchUpPolicy { awaits_archiver: false, ..SWITCHOVER }, steady), (0, Step::Proceed));
     assert_eq!(run(Exposure::Member, SWITCHOVER, |_| archive(100, true)), (0, Step::Proceed));
     assert_eq!(run(Exposure::Member, SWITCHOVER, |_| archive(100, false)), (15, Step::Proceed));
     assert_eq!(run(Exposure::Member, SWITCHOVER, |second| archive(100 + second % 3, false)), (15, Step::Proceed));

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::decide::state::action::{Ask, Command, Decision, Task};
 use crate::decide::state::wal::LOGICAL_SLOTS;
-use crate::decide::tests::desired_slots::{logical, plan, slot, work};
+use crate::decide::tests::desired_slots::{logical, logical_work, plan, slot};
 use crate::decide::tests::{Situation, global, standby_answer};
 use crate::types::observation::{LeaderSlots, LogicalReport, Postmaster, SlotObservation, TransactionId};
 use crate::types::wal::SlotCondition;
@@ -53,7 +53,7 @@ fn primary_creates_only_slots_that_never_existed() {
         (Some(logical("ls")), Some(0), false, Some(SlotCondition::Usable), Some(600)),
     ] {
         let decision = primary(local, position).decide();
-        let found = (work(&decision).create.len() == 1, decision.state.logical.conditions.get("ls").copied(), published(&decision));
+        let found = (logical_work(&decision).create.len() == 1, decision.state.logical.conditions.get("ls").copied(), published(&decision));
         assert_eq!((found, plan(&decision).drop), ((creates, condition, publishes), Vec::new()), "{position:?}");
     }
 }
@@ -64,15 +64,15 @@ fn slot_is_recreated_after_operator_removes_it() {
     let mut dropped = primary(lost(), Some(0));
     cycle(&mut dropped);
     dropped.obs.server.slots = Some(Vec::new());
-    assert_eq!(work(&dropped.decide()).create.len(), 1);
+    assert_eq!(logical_work(&dropped.decide()).create.len(), 1);
     dropped.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 };
-    assert_eq!(work(&dropped.decide()).create, [], "the new postmaster never had the slot");
+    assert_eq!(logical_work(&dropped.decide()).create, [], "the new postmaster never had the slot");
 
     let mut removed = primary(None, Some(0));
     let configured = std::mem::replace(&mut removed.cfg, global(json!({})));
     assert_eq!(published(&cycle(&mut removed)), None);
     (removed.cfg, removed.view.status.slots) = (configured, None);
-    assert_eq!(work(&removed.decide()).create.len(), 1);
+    assert_eq!(logical_work(&removed.decide()).create.len(), 1);
 }
 
 /// The store has lost its record of the slot too.
@@ -82,7 +82,7 @@ fn slot_dropped_by_agent_is_not_recreated() {
     situation.obs.use_slots = false;
     assert!(plan(&cycle(&mut situation)).drop.iter().any(|drop| drop.name == "ls"));
     (situation.obs.use_slots, situation.obs.server.slots, situation.view.status.slots) = (true, Some(Vec::new()), None);
-    assert_eq!(work(&situation.decide()).create, []);
+    assert_eq!(logical_work(&situation.decide()).create, []);
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn standby_drops_copy_only_if_leader_reports_no_valid_slot() {
         [(lost(), Some(0), 1), (Some(logical("ls")), Some(0), 1), (Some(logical("ls")), None, 0), (None, Some(0), 0)]
     {
         let decision = with_slot(Situation::replica().led_by("b"), local, position).decide();
-        assert_eq!((plan(&decision).drop.len(), work(&decision).advance, decision.task), (dropped, Vec::new(), None));
+        assert_eq!((plan(&decision).drop.len(), logical_work(&decision).advance, decision.task), (dropped, Vec::new(), None));
     }
 }
 
@@ -100,7 +100,7 @@ fn unfinished_and_failover_slots_do_not_count_as_missing() {
     let mut aborted = primary(Some(SlotObservation { confirmed_flush_lsn: None, ..logical("ls") }), None);
     assert_eq!(published(&cycle(&mut aborted)), None);
     (aborted.obs.server.slots, aborted.obs.server.postmaster) = (Some(Vec::new()), Postmaster::Running { pid: 43, started_at: 2 });
-    assert_eq!(work(&aborted.decide()).create.len(), 1);
+    assert_eq!(logical_work(&aborted.decide()).create.len(), 1);
 
     let mut managed = primary(None, Some(800));
     managed.input.failover_slots = vec!["ls".to_owned()];
@@ -134,7 +134,7 @@ fn invalid_config_keeps_slots_and_advances_them() {
         (situation.obs.use_slots, situation.cfg) = (document.get("postgresql").is_none(), global(document.clone()));
         let decision = situation.decide();
         assert!(plan(&decision).drop.iter().all(|drop| ["b", "c"].contains(&drop.name.as_str())), "{document}");
-        assert_eq!((work(&decision).advance.len(), plan(&decision).advance.len()), (1, 1), "{document}");
+        assert_eq!((logical_work(&decision).advance.len(), plan(&decision).advance.len()), (1, 1), "{document}");
         assert!(decision.state.slots.enforces_feedback, "{document}");
     }
 }

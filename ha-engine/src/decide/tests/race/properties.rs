@@ -89,11 +89,11 @@ fn node_with_unknown_timeline_never_outranks_more_wal() {
     let without_timeline = for_each_node(|election, node| {
         let lacks_timeline = node.timeline.is_none() && !node.is_forked();
         for other in &election.nodes {
-            if lacks_timeline && other.counted() > node.counted() {
+            if lacks_timeline && other.shared_position() > node.shared_position() {
                 let is_outranked = election.rank(other) > election.rank(node) || election.bar(other).is_some();
                 assert!(is_outranked && !election.votes_for(other, node), "{:#?}", election.nodes);
             }
-            assert!(!(lacks_timeline && node.counted() > other.counted() && election.votes_for(node, other)));
+            assert!(!(lacks_timeline && node.shared_position() > other.shared_position() && election.votes_for(node, other)));
         }
         lacks_timeline
     });
@@ -125,7 +125,7 @@ fn fork_never_beats_standby_with_as_much_shared_history() {
             History::Forked(Fork { origin: Some((timeline, at)), .. }) => {
                 other.history == History::Unknown && other.timeline == Some(timeline) && other.position >= at
             }
-            _ => matches!(other.history, History::Shared { upto } if Some(upto) >= node.counted()),
+            _ => matches!(other.history, History::Shared { upto } if Some(upto) >= node.shared_position()),
         };
         let is_matched = election.nodes.iter().any(|other| is_standby(other) && has_as_much(other) && election.bar(other).is_none());
         let applies = node.is_forked() && is_matched && !election.is_appointed(node);

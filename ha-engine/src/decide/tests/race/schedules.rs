@@ -8,7 +8,7 @@ use jiff::tz::Offset;
 use serde_json::json;
 
 use crate::decide::state::action::Ask;
-use crate::decide::tests::{Situation, global, says, standby_answer};
+use crate::decide::tests::{Situation, global, has_log_line, standby_answer};
 use crate::types::severity::Severity;
 
 /// Returns the replica `a` at 1000, with a switchover from `c` to `candidate` that is due in `in_seconds`.
@@ -75,6 +75,6 @@ fn candidate_that_loses_failover_withdraws_request() {
         let mut situation = switchover("a", in_seconds, false).peer("b", standby_answer(position_of_b));
         situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(free_for)));
         let decision = situation.decide();
-        assert_eq!(says(&decision, Severity::Warning, "withdrawing the request"), withdraws, "{in_seconds} {position_of_b}");
+        assert_eq!(has_log_line(&decision, Severity::Warning, "withdrawing the request"), withdraws, "{in_seconds} {position_of_b}");
     }
 }

@@ -5,14 +5,15 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, Timeline};
 use serde_json::json;
 
-use super::{PROMOTED, in_mode, key};
+use super::{PROMOTED, in_mode, with_sync_key};
 use crate::decide::state::action::Command;
 use crate::decide::tests::{Situation, global, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer};
 use crate::types::server::RecoveryDiff;
 
 fn winner(position_of_b: u64) -> Situation {
-    let mut situation = key(in_mode(Situation::replica(), json!(true), false), "c", 0, &["a"]).peer("b", standby_answer(position_of_b));
+    let mut situation =
+        with_sync_key(in_mode(Situation::replica(), json!(true), false), "c", 0, &["a"]).peer("b", standby_answer(position_of_b));
     situation.recovery_diff = RecoveryDiff::Reload;
     situation
 }
@@ -67,6 +68,6 @@ fn winner_fetches_only_small_wal_gap_on_same_history() {
 
 #[test]
 fn manual_failover_candidate_fetches_commits_of_other_voter() {
-    let named = key(winner(2000), "c", 1, &["a", "b"]).requested(None, Some("a"));
+    let named = with_sync_key(winner(2000), "c", 1, &["a", "b"]).requested(None, Some("a"));
     assert_eq!(promoted_after(named, |second| 1000 + 1000 * second), 1);
 }

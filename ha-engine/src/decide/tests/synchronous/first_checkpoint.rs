@@ -5,26 +5,26 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, Timeline};
 use serde_json::json;
 
-use super::{Async, Command, Situation, SyncWord, decided, key, leader};
+use super::{Async, Command, Situation, SyncWord, decide_confirmed, leader, with_sync_key};
 
 /// Advances the time by `seconds`, decides, and keeps the state. Returns whether the decision requests the checkpoint.
 fn checkpoints_after(situation: &mut Situation, seconds: u64) -> bool {
     situation.now = situation.now + Duration::from_secs(seconds);
     situation.obs.cycle_started = situation.now;
-    let decision = decided(situation);
+    let decision = decide_confirmed(situation);
     situation.state = decision.state;
     decision.commands.contains(&Command::CheckpointAfterPromotion)
 }
 
 fn leader_without_standbys() -> Situation {
-    key(leader(json!(true), "", &[]), "a", 0, &[])
+    with_sync_key(leader(json!(true), "", &[]), "a", 0, &[])
 }
 
 #[test]
 fn checkpoint_waits_until_standby_names_are_loaded() {
     assert!(!checkpoints_after(&mut leader_without_standbys(), 0), "no standby has connected yet");
     for is_loaded in [false, true] {
-        let mut situation = key(leader(json!(true), "", &[("b", Async, 900)]), "a", 0, &[]);
+        let mut situation = with_sync_key(leader(json!(true), "", &[("b", Async, 900)]), "a", 0, &[]);
         situation.names_settable = is_loaded;
         assert_eq!(checkpoints_after(&mut situation, 0), is_loaded);
     }
@@ -34,7 +34,7 @@ fn checkpoint_waits_until_standby_names_are_loaded() {
 #[test]
 fn quorum_checkpoint_waits_for_voter_unless_strict() {
     for (streaming, is_strict, expected) in [(&[][..], false, false), (&[("b", SyncWord::Quorum, 900)], false, true), (&[], true, true)] {
-        let mut situation = key(leader(json!("quorum"), "ANY 1 (b,c)", streaming), "a", 1, &["b", "c"]);
+        let mut situation = with_sync_key(leader(json!("quorum"), "ANY 1 (b,c)", streaming), "a", 1, &["b", "c"]);
         situation.cfg.synchronous_mode_strict = is_strict;
         assert_eq!(checkpoints_after(&mut situation, 0), expected, "{streaming:?} {is_strict}");
     }

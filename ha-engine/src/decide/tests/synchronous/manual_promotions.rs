@@ -3,14 +3,14 @@
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use serde_json::json;
 
-use super::{in_mode, key, leader};
+use super::{in_mode, leader, with_sync_key};
 use crate::decide::state::action::{Answer, Ask, Command};
 use crate::decide::tests::{Situation, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer, PrimaryMonitor};
 
 /// Makes `a` a primary on timeline 2, while `/sync` still names `b` as the leader.
 fn promoted(situation: Situation) -> Situation {
-    let mut situation = key(situation, "b", 0, &["c"]).paused();
+    let mut situation = with_sync_key(situation, "b", 0, &["c"]).paused();
     situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
     let line = HistoryLine { timeline: 1, lsn: Lsn(900), reason: String::new(), timestamp: None, new_leader: None };
     situation.files.push((Ask::HistoryFile(Timeline(2)), Answer::HistoryFile(Some((vec![line], "now".to_owned())))));
@@ -24,7 +24,7 @@ fn timeline_and_position_are_published_only_after_sync_key() {
     for mode in [json!(true), json!("quorum")] {
         let published = |written| {
             let mut situation = promoted(leader(mode.clone(), "", &[]));
-            situation.written = written;
+            situation.writes_succeed = written;
             situation.state = situation.decide().state;
             situation
                 .decide()
@@ -44,7 +44,7 @@ fn former_leader_needs_no_votes_despite_stray_timeline() {
         let PeerAnswer::Status(mut status) = standby_answer(0) else { unreachable!() };
         status.timeline = Some(Timeline(2));
         status.tags.0.extend(is_stray.then(|| ("stray_timeline".to_owned(), json!(true))));
-        let former = key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
+        let former = with_sync_key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
         let mut former = former.history(history).peer("b", PeerAnswer::Status(status));
         former.decide();
         former.asked.contains(&Ask::AcquireLock)

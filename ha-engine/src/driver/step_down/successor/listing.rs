@@ -9,9 +9,9 @@ use tokio::time::{sleep, timeout};
 
 use super::Search;
 use crate::decide::operator::switchover::{self, Progress, Step};
-use crate::decide::sync::may_have_duty;
+use crate::decide::sync::sync_candidates;
 use crate::decide::target;
-use crate::driver::polling::{INTERVAL, Polling};
+use crate::driver::polling::{MAX_POLL_INTERVAL, Polling};
 use crate::driver::step_down::prepare::Status;
 use crate::driver::step_down::{Cause, Executor};
 use crate::settings::SyncMode;
@@ -36,7 +36,7 @@ impl Search {
         if self.node.settings.global.synchronous_mode != SyncMode::On {
             return Ok(None);
         }
-        let sample = self.node.postgres.synchronous_replication(self.budget()).await;
+        let sample = self.node.postgres.synchronous_replication(self.retry_deadline()).await;
         if sample.is_none_or(|sample| sample.walsender(name.as_str()).is_none()) {
             return Ok(None);
         }
@@ -51,7 +51,7 @@ impl Search {
                 return Err(format!("{name} has not become a synchronous standby within {} s; check its replication", limit.as_secs()));
             }
             status.show(format!("{name} is becoming a synchronous standby"));
-            sleep(INTERVAL).await;
+            sleep(MAX_POLL_INTERVAL).await;
             self.reload().await?;
         }
         Ok(Some(extra))
@@ -70,7 +70,7 @@ impl Search {
         }
         let me = &self.node.me;
         let leads = self.view.leader_name() == Some(me) && self.view.sync.record.leader.as_ref() == Some(me);
-        let targets: Vec<_> = may_have_duty(&self.view.members, me).filter_map(target).collect();
+        let targets: Vec<_> = sync_candidates(&self.view.members, me).filter_map(target).collect();
         if !leads || targets.is_empty() {
             return false;
         }
@@ -83,7 +83,7 @@ impl Search {
                 Step::Wait => {}
                 Step::Certify(record) => {
                     tracing::info!("listing the standbys that have every commit in /sync: {}", record.standbys.join(", "));
-                    self.write_listing(&record, self.budget()).await;
+                    self.write_listing(&record, self.retry_deadline()).await;
                     return true;
                 }
                 _ => return false,

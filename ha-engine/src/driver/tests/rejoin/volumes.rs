@@ -50,7 +50,7 @@ async fn node_is_cloned_only_once_its_volume_is_back() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(b.handle.snapshot().message.contains("/data is not mounted"), "{}", b.handle.snapshot().message);
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs").as_deref(), Some("/data is not mounted"));
-    assert!(!cluster.world.server("b").data);
+    assert!(!cluster.world.server("b").has_data);
 
     *host.1.lock().expect("the mutex is not poisoned") = Membership::Recorded("/etc/node.member".into());
     cluster.until(Duration::from_secs(30), "b follows", || cluster.world.server("b").following.as_deref() == Some("a")).await;

@@ -6,10 +6,10 @@ use dcs_core::Deadline;
 use dcs_core::model::{FailoverRequest, Lsn};
 use serde_json::json;
 
-use super::{ask_for_switchover, owner};
+use super::{lock_owner, request_switchover};
 use crate::driver::handle::Command;
 use crate::driver::tests::switchover::refusal;
-use crate::driver::tests::synchronous::{cluster_in, configure};
+use crate::driver::tests::synchronous::{configure, synchronous_cluster};
 use crate::driver::tests::{Cluster, is_leader};
 use crate::ports::{Backlog, WalSender};
 
@@ -32,9 +32,9 @@ fn set_consumer(cluster: &Cluster, confirmed: u64) {
 #[tokio::test(start_paused = true)]
 async fn switchover_reports_checkpoint_while_primary_is_writable() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.flush_takes = SECOND * 200);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     assert_a_writable_for(&cluster, 199).await;
     assert!(a.handle.stop_preparation().is_some_and(|what| what.contains("checkpoint")));
     cluster.until(SECOND * 4, "b leads", || is_leader(&b)).await;
@@ -43,21 +43,21 @@ async fn switchover_reports_checkpoint_while_primary_is_writable() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_sync_standby_is_replaced_during_stop_preparation() {
-    let (cluster, [a, _b, c]) = cluster_in(json!(true)).await;
+    let (cluster, [a, _b, c]) = synchronous_cluster(json!(true)).await;
     cluster.world.change("a", |server| server.flush_takes = SECOND * 200);
-    ask_for_switchover(&a, None).await;
+    request_switchover(&a, None).await;
     assert_a_writable_for(&cluster, 5).await;
-    cluster.world.change("b", |server| (server.running, server.broken) = (false, true));
-    cluster.until(SECOND * 30, "commits wait for c", || cluster.world.server("a").names == "c").await;
+    cluster.world.change("b", |server| (server.running, server.start_fails) = (false, true));
+    cluster.until(SECOND * 30, "commits wait for c", || cluster.world.server("a").synchronous_names == "c").await;
     cluster.until(SECOND * 200, "c leads", || is_leader(&c)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn withdrawn_switchover_cancels_stop_preparation() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     cluster.world.change("a", |server| server.flush_takes = SECOND * 200);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     assert_a_writable_for(&cluster, 30).await;
     a.handle.dcs().set_failover(&FailoverRequest::default(), None, Deadline::after(SECOND)).await.expect("written");
     assert_a_writable_for(&cluster, 15).await;
@@ -68,12 +68,12 @@ async fn withdrawn_switchover_cancels_stop_preparation() {
 #[tokio::test(start_paused = true)]
 async fn switchover_waits_while_candidate_catches_up() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let end = cluster.world.change("a", |server| {
         server.lsn += 100;
         server.lsn
     });
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     for lsn in end - 99..=end {
         assert_a_writable_for(&cluster, 1).await;
         cluster.world.change("b", |server| server.lsn = lsn);
@@ -84,9 +84,9 @@ async fn switchover_waits_while_candidate_catches_up() {
 #[tokio::test(start_paused = true)]
 async fn switchover_waits_while_logical_consumer_catches_up() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     set_consumer(&cluster, 0);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     for step in 1..=10 {
         assert_a_writable_for(&cluster, 10).await;
         set_consumer(&cluster, step * 100);
@@ -96,22 +96,22 @@ async fn switchover_waits_while_logical_consumer_catches_up() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_consumer_blocks_switchover_without_stop_timeout() {
-    let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
+    let (cluster, [a, b, _c]) = synchronous_cluster(json!(true)).await;
     set_consumer(&cluster, 0);
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     assert_a_writable_for(&cluster, 70).await;
     assert!(refusal(&a).is_some_and(|why| why.contains("the consumer of slot orders")));
 
     configure(&a, json!({"synchronous_mode": true, "primary_stop_timeout": 30})).await;
     assert_a_writable_for(&cluster, 15).await;
-    ask_for_switchover(&a, Some("b")).await;
+    request_switchover(&a, Some("b")).await;
     cluster.until(SECOND * 6, "b leads", || is_leader(&b)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_preparation_takes_at_most_ttl() {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     let ttl = a.handle.snapshot().settings.global.ttl;
     for (flush_takes, expected) in [(SECOND * 7, SECOND * 7), (SECOND * 600, ttl)] {
         cluster.world.change("a", |server| server.flush_takes = flush_takes);
@@ -125,7 +125,7 @@ async fn shutdown_preparation_takes_at_most_ttl() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_releases_lock_early_only_to_caught_up_standby() {
     let cluster = Cluster::new();
-    let [a, b, _c] = cluster.of_three().await;
+    let [a, b, _c] = cluster.three_nodes().await;
     let ttl = a.handle.snapshot().settings.global.ttl;
     cluster.world.change("a", |server| {
         server.stop_takes = SECOND * 600;
@@ -135,7 +135,7 @@ async fn shutdown_releases_lock_early_only_to_caught_up_standby() {
     a.handle.send(Command::Shutdown).await.expect("the engine runs");
     // The fake reports no progress, so a longer wait would count as a stall.
     tokio::time::sleep(ttl - SECOND * 3).await;
-    assert_eq!(owner(&b).await.as_deref(), Some("a"), "no standby has the last commits");
+    assert_eq!(lock_owner(&b).await.as_deref(), Some("a"), "no standby has the last commits");
     cluster.world.change("b", |server| server.lsn = 2000);
     cluster.until(SECOND * 2, "b leads", || is_leader(&b)).await;
     assert!(cluster.world.server("a").running, "the shutdown of a is still in progress");

@@ -14,7 +14,7 @@ use crate::operation::local::output::on_one_line;
 use crate::operation::local::{Node, scratch};
 use crate::postgres::blocking;
 use crate::postgres::client::connection::Target;
-use crate::postgres::datadir::layout::beside;
+use crate::postgres::datadir::layout::sibling_path;
 use crate::postgres::process::processes;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::settings::CommandLine;
@@ -58,12 +58,12 @@ impl Tool for Node {
     }
 
     async fn end_backup(&self) -> Result<()> {
-        scratch::sweep(&self.backup_tag()?, None).await
+        scratch::kill_leftovers(&self.backup_tag()?, None).await
     }
 
     async fn bytes_moved_by_backup(&self) -> u64 {
         let Ok(tag) = self.backup_tag() else { return 0 };
-        blocking(move || scratch::tagged_pids(&tag).filter_map(processes::bytes_moved).fold(0, u64::wrapping_add)).await
+        blocking(move || scratch::tagged_pids(&tag).filter_map(processes::io_bytes).fold(0, u64::wrapping_add)).await
     }
 
     fn backup_progress(&self) -> Option<String> {
@@ -82,7 +82,7 @@ impl Tool for Node {
 impl Node {
     /// Returns the path that tags this node's backup processes. The directory does not exist.
     fn backup_tag(&self) -> Result<PathBuf> {
-        Ok(beside(&std::path::absolute(self.postgres.data_dir()).context("the data directory has no path")?, "backup"))
+        Ok(sibling_path(&std::path::absolute(self.postgres.data_dir()).context("the data directory has no path")?, "backup"))
     }
 
     /// Returns `text` on one line, without the credentials that the command has inherited or received.

@@ -9,10 +9,10 @@ use serde_json::{Map, Value};
 
 use super::saved_config::{self, Saved};
 use super::source;
-use crate::operation::local::login::QUERY;
+use crate::operation::local::login::QUERY_TIMEOUT;
 use crate::operation::local::recovery::choice::Source;
 use crate::operation::local::recovery::{Purpose, Recovery};
-use crate::operation::local::restore::while_there_is_room;
+use crate::operation::local::restore::abort_if_disk_fills;
 use crate::operation::local::scratch::{self, Scratch};
 use crate::operation::local::server::Server;
 use crate::operation::local::swap::Places;
@@ -46,7 +46,7 @@ impl Node {
             self.discard_recovered().await?;
         }
         let places = self.on_disk(|places| places.check_leftovers().and(tree::create(&places.work)).map(|()| places.clone())).await?;
-        let outcome = while_there_is_room(&places, self.recover_into(&places, settings, preview, work)).await;
+        let outcome = abort_if_disk_fills(&places, self.recover_into(&places, settings, preview, work)).await;
         self.progress.clear();
         self.remember_attempt(&outcome);
         outcome
@@ -59,7 +59,7 @@ impl Node {
         preview: Preview<'_>,
         work: Work<'_>,
     ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
-        scratch::sweep(&places.work, None).await?;
+        scratch::kill_leftovers(&places.work, None).await?;
         let programs = self.configured_programs().await?;
         // The backup may lack the agent's own superuser, so connect as the bootstrap superuser.
         let bootstrap_superuser = self.postgres.bootstrap_superuser();
@@ -115,7 +115,7 @@ impl Node {
             Some(saved) => Some(saved.or_newer(cached, backup_start)),
             None => cached,
         };
-        let (mut connection, deadline) = (login.connect(None).await?, Deadline::after(QUERY));
+        let (mut connection, deadline) = (login.connect(None).await?, Deadline::after(QUERY_TIMEOUT));
         for superuser in [&bootstrap_superuser, &postgres.settings().postgresql.authentication.superuser] {
             postgres.ensure_role(&mut connection, superuser, "SUPERUSER", deadline).await?;
         }
@@ -123,12 +123,12 @@ impl Node {
         let mut connection = login.connect(Some(&postgres.settings().postgresql.database)).await?;
         postgres.ensure_replication_roles(&mut connection, deadline).await?;
         notes.extend(consumers::disable_subscriptions(&login).await?);
-        self.progress.say("writing the recovered data to disk");
+        self.progress.set_text("writing the recovered data to disk");
         recovery.server.stop(work.cancel).await?;
         if let Some(lost) = &lost {
             lost.take_over_stanza(&places.new_data()).await?;
         }
-        scratch::sweep(&places.work, None).await?;
+        scratch::kill_leftovers(&places.work, None).await?;
         Ok((document, notes))
     }
 
@@ -163,7 +163,7 @@ impl Node {
 
     /// Stops the programs of a failed recovery, and keeps its files.
     pub(crate) async fn end_attempt(&self) -> Result<()> {
-        scratch::sweep(&self.places().await.work, None).await
+        scratch::kill_leftovers(&self.places().await.work, None).await
     }
 
     /// Removes the files that a recovery from a catalogue has kept for its next attempt, if there are any.
@@ -174,7 +174,7 @@ impl Node {
 
     /// Removes the work directory, and the tablespaces of a recovery that was not installed.
     pub(crate) async fn discard_recovered(&self) -> Result<()> {
-        scratch::sweep(&self.places().await.work, None).await?;
+        scratch::kill_leftovers(&self.places().await.work, None).await?;
         self.on_disk(|places| {
             places.check_leftovers()?;
             replayed_tablespaces::remove(places, &[])?;

@@ -18,7 +18,7 @@ use crate::postgres::process::archive_worker::{ARCHIVER_ERROR, PUSH_TIMED_OUT};
 use crate::postgres::{blocking, locked};
 use crate::settings::Repository;
 use crate::settings::repository::Server;
-use crate::types::backup::Taken;
+use crate::types::backup::FinishedBackup;
 
 /// The primary's position in the WAL.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ impl Position {
 
 /// The agent's in-memory state for its own repository.
 #[derive(Debug, Default)]
-pub(in crate::operation::local) struct Own {
+pub(in crate::operation::local) struct RepositoryState {
     /// The tool, and the configuration that was last written for it.
     tool: tokio::sync::Mutex<Option<(PgBackRest, String)>>,
     /// The backups that a restore has found to be damaged, and that the repository does not mark as damaged yet.
@@ -154,7 +154,7 @@ impl Node {
                  otherwise choose another repository",
                 repository.stanza,
                 current.major,
-                tool.shown("--no-online stanza-upgrade")
+                tool.display_command("--no-online stanza-upgrade")
             ),
         };
         tool.register(action, &self.places().await.data).await?;
@@ -162,7 +162,12 @@ impl Node {
     }
 
     /// Takes a backup with these `options`, and verifies that the repository has it.
-    pub(in crate::operation) async fn take_backup(&self, tool: &PgBackRest, before: &Catalogue, options: Vec<String>) -> Result<Taken> {
+    pub(in crate::operation) async fn take_backup(
+        &self,
+        tool: &PgBackRest,
+        before: &Catalogue,
+        options: Vec<String>,
+    ) -> Result<FinishedBackup> {
         // The repository has just responded, so clear the timeout marker. An archiver that still skipped the repository would sleep for
         // as long as the backup waits for its WAL.
         let _ = tokio::fs::remove_file(self.postgres.data_dir().join(PUSH_TIMED_OUT)).await;
@@ -185,7 +190,7 @@ impl Node {
             let files = tool.details(&new.label).await.map(|details| details.damaged_files).unwrap_or_default();
             damage = Some(listing("they are in these files", &files).unwrap_or("pgBackRest names no file".to_owned()));
         }
-        Ok(Taken { label: Some(new.label.clone()), damage })
+        Ok(FinishedBackup { label: Some(new.label.clone()), damage })
     }
 
     /// Adds the archiver's error to an archive timeout. With a full or read-only repository, pgBackRest reports only the timeout.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::operation::local::login::Login;
 use crate::operation::local::recovery::choice::Choice;
 use crate::operation::local::recovery::{Purpose, Recovery};
-use crate::operation::local::restore::{own_repository, while_there_is_room};
+use crate::operation::local::restore::{abort_if_disk_fills, own_repository};
 use crate::operation::local::{Node, Work, archiver};
 use crate::operation::until_cancelled;
 use crate::types::operation::request::RecoveryTarget;
@@ -23,7 +23,7 @@ impl Node {
             until_cancelled(work.cancel, self.ensure_recoverable(repository)).await??;
         }
         let places = self.open_stage(id).await?;
-        let recovery = Recovery { purpose: Purpose::Rehearsal, ..self.recovery_beside(&places, &target, None, work).await? };
+        let recovery = Recovery { purpose: Purpose::Rehearsal, ..self.prepare_recovery(&places, &target, None, work).await? };
         let rehearse = async {
             let began = Instant::now();
             recovery.run_method().await?;
@@ -45,7 +45,7 @@ impl Node {
             report.extend(recovered.unusable_note());
             Ok(report)
         };
-        let report = while_there_is_room(&places, rehearse).await;
+        let report = abort_if_disk_fills(&places, rehearse).await;
         self.note_damage(recovery.choice().into_iter().flat_map(Choice::damaged_labels));
         let report = [report?, recovery.notes_on_backup()].concat();
         recovery.server.stop(work.cancel).await?;
@@ -59,6 +59,6 @@ impl Node {
         let login = Login::of(&self.postgres);
         login.query(None, &format!("SELECT pg_create_restore_point('{name}')")).await?;
         login.query(None, "SELECT pg_switch_wal()").await?;
-        self.await_archiver(archiver::NEEDED).await.map(drop)
+        self.await_archiver(archiver::STALL_TIMEOUT).await.map(drop)
     }
 }

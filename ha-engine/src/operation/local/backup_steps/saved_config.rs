@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::operation::local::Node;
-use crate::operation::local::login::{Login, QUERY};
+use crate::operation::local::login::{Login, QUERY_TIMEOUT};
 use crate::ports::Postgres as _;
 use crate::types::server::ControlData;
 
@@ -33,7 +33,7 @@ pub(super) struct Saved {
 
 impl Node {
     pub(super) async fn write_configuration(&self, document: &Map<String, Value>) -> Result<()> {
-        let control = self.postgres.control_data(dcs_core::Deadline::after(QUERY)).await?;
+        let control = self.postgres.control_data(dcs_core::Deadline::after(QUERY_TIMEOUT)).await?;
         let saved = Saved { at_ms: self.postgres.clock.wall().as_millisecond(), document: document.clone() };
         let sql = format!("SET synchronous_commit = local; ALTER DATABASE template0 SET {SETTING} = '{}'", saved.seal(&key(&control)?)?);
         Login::of(&self.postgres).query(None, &sql).await.map(drop).context("cannot write the dynamic configuration to the WAL")

@@ -33,7 +33,7 @@ pub(in crate::operation::local) struct Attempt {
 }
 
 /// The repository of a lost cluster.
-pub(super) struct Lost {
+pub(super) struct SourceRepository {
     tool: PgBackRest,
     catalogue: Catalogue,
     system: System,
@@ -87,7 +87,7 @@ impl Node {
         let retention = Retention { days: None, of_members: None, now: 0 };
         let primary = Primary { archived_until: position.archived_until, latest: self.latest_timeline(&tool, &own).await?, retention };
         let mut report = RepositoryReport::default();
-        report.judge(&own, &primary);
+        report.add_primary_findings(&own, &primary);
         if let Some(problem) = report.wrong_timeline {
             bail!("a recovery would not return this cluster's data, because {problem}. Stop the other cluster, and take a backup");
         }
@@ -106,9 +106,9 @@ impl Node {
         settings: &RecoverySettings,
         major: u32,
         work: Work<'_>,
-    ) -> Result<Option<Lost>> {
+    ) -> Result<Option<SourceRepository>> {
         let Some(source) = &settings.source else { return Ok(None) };
-        self.progress.say("reading the repository");
+        self.progress.set_text("reading the repository");
         let own = self.open_own_stanza(settings, work).await?;
         let policy = self.postgres.settings().global.backups();
         let server = Server { data_dir: &places.new_data(), port: 5432, processes: blocking(move || policy.processes()).await };
@@ -125,7 +125,7 @@ impl Node {
         let time = settings.target_time.clone().and_then(|time| RecoveryTarget::Time(time).instant());
         let system = catalogue.system_at(time).map_err(unreachable)?.clone();
         ensure!(system.major == major, "the backup is of PostgreSQL {}, not {major}; set `postgresql.bin_dir` on every node", system.major);
-        Ok(Some(Lost { tool, catalogue, system, own }))
+        Ok(Some(SourceRepository { tool, catalogue, system, own }))
     }
 
     /// Opens the new cluster's own stanza if it exists, and fails unless its reuse is confirmed. All copies of a cluster have the same
@@ -157,7 +157,7 @@ impl Node {
     }
 }
 
-impl Lost {
+impl SourceRepository {
     /// Sets the timeline and the backups of `recovery`.
     pub(super) async fn choose(&self, recovery: &mut Recovery<'_>) -> Result<()> {
         if let Some(timeline) = recovery.timeline {

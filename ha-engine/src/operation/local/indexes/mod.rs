@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use dcs_core::Deadline;
 
 use self::usage::Catalog;
-use super::login::{Login, QUERY};
+use super::login::{Login, QUERY_TIMEOUT};
 use super::output::long_listing;
 use crate::postgres::client::connection::{Connection, Row};
 use crate::postgres::datadir::markers::indexes::{self, Entry};
@@ -48,7 +48,8 @@ impl Baseline {
             Err(error) => Self { damage: Some(error.to_string()), ..Self::default() },
         };
         for database in login.databases().await? {
-            let read = async { anyhow::Ok(collations::in_use(&mut login.connect(Some(&database)).await?, Deadline::after(QUERY)).await?) };
+            let read =
+                async { anyhow::Ok(collations::in_use(&mut login.connect(Some(&database)).await?, Deadline::after(QUERY_TIMEOUT)).await?) };
             for collation in read.await.with_context(|| format!("cannot read the collations of {database}"))? {
                 let key = (database.clone(), collation.key());
                 baseline.collations.extend(collation.built_with().map(|version| (key, version.to_owned())));
@@ -85,7 +86,7 @@ impl Baseline {
             entries.extend(parts.iter().filter_map(entry));
         }
         entries.extend(self.earlier.iter().map(|entry| Entry { database: name.to_owned(), ..entry.clone() }));
-        Ok(stale_indexes::among(&entries, session, deadline).await?)
+        Ok(stale_indexes::find_stale(&entries, session, deadline).await?)
     }
 
     async fn changed_collations(&self, database: &str, session: &mut Connection, deadline: Deadline) -> Result<BTreeSet<u32>> {

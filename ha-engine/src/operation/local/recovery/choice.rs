@@ -40,7 +40,7 @@ pub(in crate::operation::local) struct Choice {
     /// The first missing segment and the next archived one, if there is such a gap.
     pub(super) gap: Option<(String, String)>,
     /// The switch point at which the replay must stop, because only an abandoned timeline continues from there.
-    pub(super) turn: Option<Lsn>,
+    pub(super) switch_point: Option<Lsn>,
     /// The Unix time of the major upgrade that ended this archive.
     pub(super) upgraded_at: Option<i64>,
     /// Whether the timeline needs a history file that the archive lacks. Archiving may have begun on that timeline.
@@ -78,7 +78,7 @@ impl Choice {
                 None => format!("{} has no backup from which timeline {timeline} can be reached", tool.repository),
             }));
         };
-        let candidate = |backup: &crate::operation::catalogue::Set| Candidate {
+        let candidate = |backup: &crate::operation::catalogue::BackupSet| Candidate {
             label: backup.label.clone(),
             timeline: backup.timeline,
             has_page_errors: backup.has_page_errors,
@@ -91,7 +91,7 @@ impl Choice {
             newest: candidate(newest),
             last_segments: reached.rev().take(LAST_SEGMENTS).map(|number| branch.name_of(number)).collect(),
             gap: branch.gap_after(newest, None).map(|gap| (branch.name_of(gap.start), branch.name_of(gap.end))),
-            turn: branch.turn_after(newest),
+            switch_point: branch.switch_point_after(newest),
             upgraded_at: branch.catalogue.upgrade_of(branch.system).map(|(_, time)| time),
             lacks_history: branch.timeline > 1 && !branch.system.histories.contains_key(&branch.timeline),
             last_used_timeline: branch.system.last_used_timeline(),

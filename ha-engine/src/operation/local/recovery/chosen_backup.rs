@@ -15,7 +15,7 @@ use crate::operation::local::swap::Places;
 use crate::operation::local::{replayed_tablespaces, scratch, tree};
 use crate::postgres::datadir::volumes;
 use crate::postgres::process::runner::Program;
-use crate::postgres::{blocking, locked, shown};
+use crate::postgres::{blocking, locked, path_text};
 use crate::settings::shell_words::quote;
 
 /// pgBackRest's exit statuses for a wrong checksum, undecodable data, a missing file and a failed decryption.
@@ -33,8 +33,8 @@ const PLACEHOLDER: &str = "# The repository has this timeline ID.\n";
 impl Recovery<'_> {
     /// Returns options with private paths, because pgBackRest's `restore` clears the spool, which the node's archiver still needs.
     fn private_options(&self) -> [String; 3] {
-        let home = shown(&self.places.work.join("pgbackrest"));
-        [format!("--pg1-path={}", shown(&self.server.data)), format!("--spool-path={home}"), format!("--lock-path={home}")]
+        let home = path_text(&self.places.work.join("pgbackrest"));
+        [format!("--pg1-path={}", path_text(&self.server.data)), format!("--spool-path={home}"), format!("--lock-path={home}")]
     }
 
     /// Restores the best backup that is not damaged.
@@ -65,12 +65,12 @@ impl Recovery<'_> {
         tracing::info!("restoring the backup {}{}", candidate.label, if is_delta { ", with the files of the last attempt" } else { "" });
 
         let mut words = Vec::from(self.private_options());
-        words.extend((!is_new_cluster).then(|| format!("--tablespace-map-all={}", shown(&self.places.restored_tablespaces()))));
+        words.extend((!is_new_cluster).then(|| format!("--tablespace-map-all={}", path_text(&self.places.restored_tablespaces()))));
         words.push(if is_delta { "--delta" } else { "--no-delta" }.to_owned());
         // The agent sets the target itself.
         words.extend(["--repo=1", &format!("--set={}", candidate.label), "--target-timeline=current", "restore"].map(str::to_owned));
         let command = choice.tool.command(words);
-        let program = scratch::tagged(&self.places.work, Program::new(command.program).args(command.arguments).loud());
+        let program = scratch::tagged(&self.places.work, Program::new(command.program).args(command.arguments).logging_output());
         let done = program.run(self.work.cancel, None).await?;
         if done.success() {
             return Ok(None);
@@ -87,7 +87,7 @@ impl Recovery<'_> {
         let mut script = format!("{} archive-get %f \"%p\" && exit 0; status=$?; ", words.join(" "));
         if self.purpose == Purpose::Restore {
             // Fall back to the primary's `pg_wal` for WAL that is not archived yet.
-            let live = quote(&shown(&self.places.data)).replace('%', "%%");
+            let live = quote(&path_text(&self.places.data)).replace('%', "%%");
             script += &format!("cp {live}/pg_wal/%f \"%p\" 2>/dev/null && exit 0; ");
         }
         script + &format!("[ $status = 1 ] && exit 1; exit {ARCHIVE_ERROR}")

@@ -13,7 +13,7 @@ use crate::operation::local::{consumers, tree};
 use crate::postgres::config::{files, render};
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::runner::Program;
-use crate::postgres::{blocking, shown};
+use crate::postgres::{blocking, path_text};
 use crate::settings::operation::fill;
 use crate::types::operation::request::RecoveryTarget;
 use crate::types::server::ControlData;
@@ -56,11 +56,11 @@ impl Recovery<'_> {
         let expected = (self.purpose != Purpose::NewCluster).then_some(present_size);
         self.progress.set(Activity::Restoring { directory: self.places.work.clone(), expected });
         let (kind, value) = self.target.map(RecoveryTarget::parts).unwrap_or_default();
-        let datadir = shown(&self.server.data);
-        let tablespaces = shown(&self.places.restored_tablespaces());
+        let datadir = path_text(&self.server.data);
+        let tablespaces = path_text(&self.places.restored_tablespaces());
         let timeline = self.timeline_text();
         let values = [("datadir", &*datadir), ("tablespaces", &tablespaces), ("type", kind), ("target", value), ("timeline", &timeline)];
-        let program = Program::new(&method.program).args(fill(method, &values)).loud();
+        let program = Program::new(&method.program).args(fill(method, &values)).logging_output();
         self.server.scratch.run(self.method_name(), program, self.work.cancel).await.map(drop)
     }
 
@@ -105,13 +105,13 @@ impl Recovery<'_> {
             // Only status 1 means that the file is missing. An outage of the repository must not be mistaken for the end of the archive.
             return Ok(format!("({command}\n); status=$?; [ $status -le 1 ] && exit $status; exit {ARCHIVE_ERROR}"));
         }
-        let live = shown(&self.places.data).replace('%', "%%");
+        let live = path_text(&self.places.data).replace('%', "%%");
         let command = match (written, self.postgres.restore_commands().pop()) {
             (Some(written), own) if Some(&written) != own.as_ref() => written,
             (_, Some(own)) => {
                 // The command's relative paths start at the node's data directory. The link provides a destination that needs no quoting.
                 let link = self.server.scratch.sockets().join("data");
-                let destination = format!("{}/%p", shown(&link).replace('%', "%%"));
+                let destination = format!("{}/%p", path_text(&link).replace('%', "%%"));
                 let data = self.server.data.clone();
                 blocking(move || tree::relink(&link, &data)).await?;
                 let parts: Vec<String> = own.split("%%").map(|part| part.replace("%p", &destination)).collect();
@@ -157,7 +157,7 @@ fn protect_live_data(places: &Places) -> Result<()> {
 /// Removes the files that tie the restored data to its source server. Returns the content of `postgresql.auto.conf`. Blocks.
 fn isolate(places: &Places) -> Result<Vec<u8>> {
     let data = places.new_data();
-    if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
+    if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_data_entry(path) && path.is_symlink()) {
         bail!("the restored {} is a symbolic link; have the method restore it as a directory", tree::name(link));
     }
     ["tablespace_map", "standby.signal", "postmaster.pid"].iter().try_for_each(|file| tree::remove(&data.join(file)))?;

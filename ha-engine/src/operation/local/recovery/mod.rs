@@ -18,7 +18,7 @@ use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
 use self::choice::{Choice, Source, Unreachable};
 use self::method::{ARCHIVE_ERROR, Backup};
-use super::login::{Login, QUERY, text};
+use super::login::{Login, QUERY_TIMEOUT, text};
 use super::output::{errors_in, listing, long_listing};
 use super::progress::{Activity, Progress};
 use super::server::Server;
@@ -133,7 +133,7 @@ impl Recovery<'_> {
         let mut stop = Stop::AtTarget;
         if let (Some(choice), None) = (self.choice(), self.target) {
             self.refuse_gap(choice).await?;
-            stop = choice.turn.map_or(stop, Stop::Before);
+            stop = choice.switch_point.map_or(stop, Stop::Before);
         }
         let (mut replayed, mut unusable) = self.replay(&backup, stop).await?;
         let has_target_time = self.target.is_some_and(|target| target.instant().is_some());
@@ -142,7 +142,7 @@ impl Recovery<'_> {
             timeline_at_target = self.timeline_at_target(&backup, &replayed).await?;
         }
         if !unusable.is_empty() && has_target_time {
-            self.progress.say("the recovery has replayed a DROP; looking for the last transaction before it");
+            self.progress.set_text("the recovery has replayed a DROP; looking for the last transaction before it");
             let stop = self.last_transaction(&backup, &replayed).await?;
             self.discard().await?;
             self.run_method().await?;
@@ -162,7 +162,7 @@ impl Recovery<'_> {
         let (timeline, lines) = self.history().await?;
         let end = lines.last().context("the recovery has begun no timeline")?.lsn;
         let unusable = unusable.into_iter().map(|unusable| unusable.description).collect();
-        let prepared = prepared_transactions(&mut self.server.login().connect(None).await?, "true", Deadline::after(QUERY)).await?;
+        let prepared = prepared_transactions(&mut self.server.login().connect(None).await?, "true", Deadline::after(QUERY_TIMEOUT)).await?;
         Ok(Recovered { timeline, end, replayed, unusable, prepared, timeline_at_target })
     }
 
@@ -173,7 +173,7 @@ impl Recovery<'_> {
             let places = self.places.clone();
             blocking(move || replayed_tablespaces::verify(&places)).await?;
             let replayed = recovered?;
-            self.progress.say("verifying the databases");
+            self.progress.set_text("verifying the databases");
             anyhow::Ok((replayed, self.find_unusable().await?))
         };
         let outcome = verified.await;
@@ -413,7 +413,7 @@ impl Recovery<'_> {
 
     /// Stops the last replay, and removes its log and the WAL that it has fetched.
     pub(super) async fn discard_log(&self) -> Result<()> {
-        scratch::sweep(&self.places.work, None).await?;
+        scratch::kill_leftovers(&self.places.work, None).await?;
         let paths = [self.places.work.join("wal"), self.places.work.join("pgbackrest"), self.server.log()];
         blocking(move || paths.iter().try_for_each(|path| tree::remove(path))).await.context("cannot remove the replay's files")
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::postgres::datadir::durable;
-use crate::settings::repository::GENERATED;
+use crate::settings::repository::GENERATED_HEADER;
 
 /// Writes the options in `body` to `file`. `home` is the agent's directory for pgBackRest.
 pub(super) fn write(file: &Path, body: &str, home: &Path) -> Result<()> {
@@ -36,7 +36,7 @@ pub(super) fn write(file: &Path, body: &str, home: &Path) -> Result<()> {
 }
 
 fn header(body: &str) -> String {
-    format!("{GENERATED} Put your own options into `quorate.backup`. Checksum: {:08x}\n", crc32fast::hash(body.as_bytes()))
+    format!("{GENERATED_HEADER} Put your own options into `quorate.backup`. Checksum: {:08x}\n", crc32fast::hash(body.as_bytes()))
 }
 
 /// Whether the `existing` file was written or edited by hand, or has an encryption key that the new `body` lacks.

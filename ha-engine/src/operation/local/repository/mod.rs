@@ -70,18 +70,28 @@ impl PgBackRest {
     }
 
     /// Formats the command line with these `args`, for use in a message.
-    pub(in crate::operation) fn shown(&self, args: &str) -> String {
+    pub(in crate::operation) fn display_command(&self, args: &str) -> String {
         format!("{PROGRAM} {} {args}", Vec::from_iter(self.arguments.iter().map(|word| quote(word))).join(" "))
     }
 
     pub(in crate::operation) fn missing_stanza_remedy(&self) -> String {
-        format!("mount the repository, or if its content is lost, run `{}` on the primary", self.shown("--no-online stanza-create"))
+        format!(
+            "mount the repository, or if its content is lost, run `{}` on the primary",
+            self.display_command("--no-online stanza-create")
+        )
     }
 
     /// Runs a command whose standard output is data, and leaves the exit status to the caller.
     async fn try_run(&self, args: &[&str]) -> Result<Finished> {
         let program = Program::new(PROGRAM).args(&self.arguments).args(["--log-level-console=off", "--log-level-stderr=warn"]);
-        match program.args(args).in_directory("/").keeping(MAX_OUTPUT).patience(STALL_TIMEOUT).run(&Cancel::never(), None).await {
+        match program
+            .args(args)
+            .in_directory("/")
+            .capturing_up_to(MAX_OUTPUT)
+            .with_stall_timeout(STALL_TIMEOUT)
+            .run(&Cancel::never(), None)
+            .await
+        {
             Err(RunError::Io { source, .. }) => bail!("cannot run `{PROGRAM}`: {source}; install it"),
             done => Ok(done?),
         }
@@ -213,7 +223,7 @@ impl PgBackRest {
             &format!("--repo1-retention-archive={wal_of_last}"),
         ];
         let program = Program::new(PROGRAM).args(&self.arguments).args(rules).args(extra_args).arg("expire").in_directory("/");
-        let done = program.patience(DELETION_STALL_TIMEOUT).run(&Cancel::never(), None).await?;
+        let done = program.with_stall_timeout(DELETION_STALL_TIMEOUT).run(&Cancel::never(), None).await?;
         ensure!(done.success(), "{}", errors_in(&format!("{}\n{}", done.stdout, done.stderr)));
         Ok(())
     }

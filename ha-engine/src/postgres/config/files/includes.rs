@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use super::{Modes, Paths, write};
 use crate::postgres::config::render::parameter_set_by;
-use crate::postgres::datadir::durable::about;
+use crate::postgres::datadir::durable::error_with_path;
 
 /// The subdirectory of the data directory that holds the copies of included files.
 const COPIES: &str = "quorate.includes";
@@ -121,7 +121,7 @@ pub(super) fn restore(paths: &Paths, modes: Modes, file: &Path, content: &[u8]) 
     let (copies, mut files) = (paths.data_dir.join(COPIES), Vec::new());
     for copy in files_in(&copies) {
         if let Some(missing) = below(&copies, &copy).map(|name| paths.config_dir.join(name)).filter(|path| !path.exists()) {
-            files.push((missing, fs::read(&copy).map_err(|error| about(&copy, &error))?));
+            files.push((missing, fs::read(&copy).map_err(|error| error_with_path(&copy, &error))?));
         }
     }
     files.push((file.to_owned(), content.to_owned()));
@@ -158,5 +158,5 @@ fn localized(paths: &Paths, file: &Path, content: &[u8], will_exist: impl Fn(&Pa
 }
 
 fn create_parent(file: &Path) -> io::Result<()> {
-    file.parent().map_or(Ok(()), |parent| fs::create_dir_all(parent).map_err(|error| about(parent, &error)))
+    file.parent().map_or(Ok(()), |parent| fs::create_dir_all(parent).map_err(|error| error_with_path(parent, &error)))
 }

@@ -166,7 +166,7 @@ fn password_file(_: &str) -> Option<String> {
 }
 
 fn comparison<'a, F>(wanted: &'a Recovery, current: &'a Current, major: u32, read_passfile: F) -> Comparison<'a, F> {
-    Comparison { wanted, current: Some(current), receiver: None, major, first_look: false, read_passfile }
+    Comparison { wanted, current: Some(current), receiver: None, major, is_newly_adopted: false, read_passfile }
 }
 
 /// Returns the `pg_settings` rows of version `major`, with the values of `set` from the file `source` and defaults for the rest.
@@ -363,7 +363,7 @@ fn adoption_triggers_reload_but_unknown_settings_do_not() {
     let known = comparison(&recovery, &current, 150_000, no_file);
     let unknown = Comparison { current: None, ..comparison(&recovery, &current, 150_000, no_file) };
     assert_eq!(diff(&unknown), RecoveryDiff::None);
-    assert_eq!(diff(&Comparison { first_look: true, ..known }), RecoveryDiff::Reload);
+    assert_eq!(diff(&Comparison { is_newly_adopted: true, ..known }), RecoveryDiff::Reload);
 }
 
 proptest! {
@@ -396,7 +396,7 @@ fn changed_target_session_attrs_triggers_reload() {
             current: Some(&current),
             receiver: None,
             major: 150_000,
-            first_look: false,
+            is_newly_adopted: false,
             read_passfile: |_: &str| None,
         };
         assert_eq!(diff(&comparison), expected);

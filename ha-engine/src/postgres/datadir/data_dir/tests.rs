@@ -66,9 +66,9 @@ fn only_own_incomplete_backup_counts_as_half_copy() {
     let label = |text: &str| fs::write(data_dir.join("backup_label"), format!("START TIMELINE: 1\nLABEL: {text}\n")).expect("a file");
     let (control, manifest) = (data_dir.join("global/pg_control"), data_dir.join("backup_manifest.tmp"));
     let complete = DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false };
-    assert!(!secure_label(&data_dir).expect("nothing to do"));
+    assert!(!sync_label(&data_dir).expect("nothing to do"));
     label(LABEL);
-    assert!(secure_label(&data_dir).expect("synced"));
+    assert!(sync_label(&data_dir).expect("synced"));
     assert_eq!(observe(&data_dir), complete);
     fs::write(&manifest, "").expect("a file");
     assert_eq!(observe(&data_dir), DataDir::HalfCopy, "the backup is not fully synced");
@@ -168,16 +168,16 @@ fn failed_backup_cleanup_spares_previously_used_directories() {
     let (empty, used) = (root.path().join("empty"), root.path().join("used"));
     fs::create_dir_all(used.join("PG_15_1")).expect("another cluster's directory");
     let targets = [(Kind::Tablespace, empty.clone()), (Kind::Tablespace, used.clone())];
-    assert_eq!(volumes::obstacle(&data_dir, &targets), Some(used.join("PG_15_1")));
+    assert_eq!(volumes::blocking_entry(&data_dir, &targets), Some(used.join("PG_15_1")));
     for is_interrupted in [true, false] {
         let claim = volumes::Claim::new(&data_dir, &targets);
         fs::create_dir_all(empty.join("PG_15_1")).expect("a partial backup");
-        assert_eq!(volumes::obstacle(&data_dir, &targets[..1]), None);
+        assert_eq!(volumes::blocking_entry(&data_dir, &targets[..1]), None);
         if is_interrupted { volumes::clear(&data_dir, None) } else { claim.undo(&data_dir) }.expect("cleared");
         assert_eq!((names(&empty), names(&used)), (String::new(), "PG_15_1".into()));
     }
     fs::create_dir_all(empty.join("lost+found/#12")).expect("a recovered file");
-    assert_eq!(volumes::obstacle(&data_dir, &targets[..1]), Some(empty.join("lost+found")));
+    assert_eq!(volumes::blocking_entry(&data_dir, &targets[..1]), Some(empty.join("lost+found")));
 }
 
 /// Also covers a data directory whose file system is unmounted, so that its device differs from the recorded one.

@@ -27,7 +27,7 @@ pub(crate) fn begin(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Whether the marker exists and refers to the cluster in the data directory, if there is one.
-pub(crate) fn is_here(data_dir: &Path, system_id: Option<&SystemId>) -> bool {
+pub(crate) fn is_unfinished(data_dir: &Path, system_id: Option<&SystemId>) -> bool {
     let Some(marked_at) = modified(&Marker::Bootstrap.path(data_dir)) else { return false };
     if layout::is_empty(data_dir).unwrap_or(false) {
         return true;
@@ -64,25 +64,28 @@ mod tests {
     fn marker_applies_only_to_new_unused_cluster() {
         let root = tempfile::tempdir().expect("a directory");
         let data_dir = root.path().join("data");
-        assert!(!is_here(&data_dir, None), "there is no marker");
+        assert!(!is_unfinished(&data_dir, None), "there is no marker");
         begin(&data_dir).expect("written");
-        assert!(is_here(&data_dir, None), "initdb has not written anything yet");
+        assert!(is_unfinished(&data_dir, None), "initdb has not written anything yet");
 
         fs::create_dir_all(data_dir.join("global")).expect("a directory");
         let control = fs::File::create(data_dir.join("global/pg_control")).expect("a file");
-        assert!(is_here(&data_dir, None), "a power loss has left an empty control file");
+        assert!(is_unfinished(&data_dir, None), "a power loss has left an empty control file");
         control.set_len(8192).expect("some content");
         let now = SystemTime::now();
         let ours = system_id_at(now);
-        assert!(is_here(&data_dir, Some(&ours)));
-        assert!(!is_here(&data_dir, Some(&system_id_at(now - Duration::from_secs(60)))), "an older cluster was moved into the directory");
-        assert!(!is_here(&data_dir, None), "the system identifier is unknown");
+        assert!(is_unfinished(&data_dir, Some(&ours)));
+        assert!(
+            !is_unfinished(&data_dir, Some(&system_id_at(now - Duration::from_secs(60)))),
+            "an older cluster was moved into the directory"
+        );
+        assert!(!is_unfinished(&data_dir, None), "the system identifier is unknown");
         control.set_modified(now + IN_USE_AFTER + Duration::from_secs(60)).expect("a later checkpoint");
-        assert!(!is_here(&data_dir, Some(&ours)), "the cluster is in use");
+        assert!(!is_unfinished(&data_dir, Some(&ours)), "the cluster is in use");
 
         fs::remove_dir_all(&data_dir).expect("removed");
         Marker::Bootstrap.remove(&data_dir).expect("removed");
-        assert!(!is_here(&data_dir, None));
+        assert!(!is_unfinished(&data_dir, None));
         Marker::Bootstrap.remove(&data_dir).expect("nothing to do");
     }
 }

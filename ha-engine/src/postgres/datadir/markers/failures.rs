@@ -20,7 +20,7 @@ pub(crate) fn add(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the backoff that remains at `now` after the last failure.
-pub(crate) fn remaining_pause(data_dir: &Path, now: SystemTime) -> Duration {
+pub(crate) fn remaining_backoff(data_dir: &Path, now: SystemTime) -> Duration {
     let Some((count, age)) = read(data_dir, now) else { return Duration::ZERO };
     let backoff = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
     backoff.min(MAX_BACKOFF).saturating_sub(age)
@@ -41,12 +41,12 @@ mod tests {
     fn backoff_doubles_up_to_one_minute_and_expires() {
         let root = tempfile::tempdir().unwrap();
         let data_dir = root.path().join("data");
-        assert_eq!(remaining_pause(&data_dir, SystemTime::now()), Duration::ZERO);
+        assert_eq!(remaining_backoff(&data_dir, SystemTime::now()), Duration::ZERO);
         for seconds in [5, 10, 20, 40, 60, 60] {
             add(&data_dir).unwrap();
             let failed_at = modified(&Marker::Failures.path(&data_dir)).unwrap();
             let backoff = Duration::from_secs(seconds);
-            assert_eq!([failed_at, failed_at + backoff].map(|now| remaining_pause(&data_dir, now)), [backoff, Duration::ZERO]);
+            assert_eq!([failed_at, failed_at + backoff].map(|now| remaining_backoff(&data_dir, now)), [backoff, Duration::ZERO]);
         }
     }
 }

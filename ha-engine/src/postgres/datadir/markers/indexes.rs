@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::Marker;
-use crate::postgres::datadir::durable::about;
+use crate::postgres::datadir::durable::error_with_path;
 
 /// The marker's file name in the data directory.
 pub(crate) const FILE: &str = "quorate.indexes";
@@ -43,7 +43,7 @@ pub(crate) fn read(data_dir: &Path) -> io::Result<Vec<Entry>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         text => text.and_then(|text| parse(&text)),
     };
-    parsed.map_err(|error| about(&Marker::Indexes.path(data_dir), &error))
+    parsed.map_err(|error| error_with_path(&Marker::Indexes.path(data_dir), &error))
 }
 
 fn parse(text: &str) -> io::Result<Vec<Entry>> {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use super::durable::{self, about};
+use super::durable::{self, error_with_path};
 use super::layout;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +38,11 @@ impl Marker {
     pub(super) fn path(self, data_dir: &Path) -> PathBuf {
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
         match self {
-            Self::Bootstrap => layout::beside(&data_dir, "unfinished"),
-            Self::Rewind => layout::beside(&data_dir, "rewinding"),
-            Self::Volumes => layout::beside(&data_dir, "volumes"),
-            Self::Cutover => layout::beside(&data_dir, "cutover"),
-            Self::Failures => layout::beside(&data_dir, "retries"),
+            Self::Bootstrap => layout::sibling_path(&data_dir, "unfinished"),
+            Self::Rewind => layout::sibling_path(&data_dir, "rewinding"),
+            Self::Volumes => layout::sibling_path(&data_dir, "volumes"),
+            Self::Cutover => layout::sibling_path(&data_dir, "cutover"),
+            Self::Failures => layout::sibling_path(&data_dir, "retries"),
             Self::Clone => data_dir.join("quorate.copied"),
             Self::Store => data_dir.join("quorate.store"),
             Self::Indexes => data_dir.join(indexes::FILE),
@@ -63,7 +63,7 @@ impl Marker {
         let path = self.path(data_dir);
         let written =
             if self.is_durable() { durable::write(&path, text.as_bytes(), &layout::file_mode(data_dir)) } else { fs::write(&path, text) };
-        written.map_err(|error| about(&path, &error))
+        written.map_err(|error| error_with_path(&path, &error))
     }
 
     /// Removes the marker. Succeeds if it does not exist.
@@ -74,7 +74,7 @@ impl Marker {
             Ok(()) if self.is_durable() => layout::sync_directory(&path),
             other => other,
         };
-        removed.map_err(|error| about(&path, &error))
+        removed.map_err(|error| error_with_path(&path, &error))
     }
 }
 

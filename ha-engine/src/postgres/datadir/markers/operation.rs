@@ -93,7 +93,7 @@ impl Ledger {
     }
 
     /// Whether PostgreSQL must not be started on the data directory.
-    pub(crate) fn bars_start(&self) -> bool {
+    pub(crate) fn forbids_start(&self) -> bool {
         self.parked || self.stage.as_ref().is_some_and(|stage| !stage.moves.is_empty())
     }
 

@@ -13,7 +13,7 @@ fn text(postmaster: &Process) -> String {
 }
 
 /// Writes the marker. A full disk must not prevent the promotion, so a failure is only logged.
-pub(crate) fn put(data_dir: &Path, postmaster: &Process) {
+pub(crate) fn write(data_dir: &Path, postmaster: &Process) {
     if let Err(error) = Marker::Promotion.write(data_dir, &text(postmaster)) {
         tracing::warn!("cannot write {error}; an agent that starts during this promotion will not know of it");
     }
@@ -23,7 +23,7 @@ pub(crate) fn remove(data_dir: &Path) {
     let _ = Marker::Promotion.remove(data_dir);
 }
 
-pub(crate) fn names(data_dir: &Path, postmaster: &Process) -> bool {
+pub(crate) fn belongs_to(data_dir: &Path, postmaster: &Process) -> bool {
     Marker::Promotion.read(data_dir).is_ok_and(|found| found == text(postmaster))
 }
 
@@ -37,7 +37,7 @@ mod tests {
         let process = Process::of(std::process::id().cast_signed()).unwrap();
         for (ticks, expected) in [(process.start_ticks(), true), (process.start_ticks() + 1, false)] {
             std::fs::write(data_dir.path().join("quorate.promoting"), format!("{} {ticks}\n", process.pid())).unwrap();
-            assert_eq!(names(data_dir.path(), &process), expected);
+            assert_eq!(belongs_to(data_dir.path(), &process), expected);
         }
     }
 }

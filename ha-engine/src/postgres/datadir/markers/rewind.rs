@@ -21,7 +21,7 @@ const IN_USE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// # Errors
 ///
 /// The parent of the data directory is not writable.
-pub(crate) fn put(data_dir: &Path, source: &str) -> io::Result<()> {
+pub(crate) fn write(data_dir: &Path, source: &str) -> io::Result<()> {
     // Without the boot ID, a reboot cannot be ruled out later.
     let boot = fs::read_to_string(BOOT_ID_FILE).unwrap_or_default();
     let what = format!("pg_rewind has begun to change {} and has not ended.", data_dir.display());
@@ -89,7 +89,7 @@ mod tests {
         assert!(!is_half_rewound(&data_dir));
         Marker::Rewind.remove(&data_dir).expect("nothing to do");
 
-        put(&data_dir, "2 0/3000148").expect("written");
+        write(&data_dir, "2 0/3000148").expect("written");
         assert!(root.path().join("data.rewinding").is_file() && is_half_rewound(&data_dir));
         assert_eq!(source(&data_dir).as_deref(), Some("2 0/3000148"));
         write_control_file(&data_dir, IN_ARCHIVE_RECOVERY);

@@ -18,7 +18,7 @@ static CLOCK: BootClock = BootClock;
 const GENERATION: u64 = 7;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// An otherwise idle guard has read its record after this time.
-const ONE_POLL: Duration = LOOK.saturating_add(Duration::from_millis(200));
+const ONE_POLL: Duration = POLL_INTERVAL.saturating_add(Duration::from_millis(200));
 
 /// The real clock plus an offset in seconds that the test controls.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Fixture {
         Self::with(TIMEOUT, |_| ())
     }
 
-    fn with(mercy: Duration, say: fn(&str)) -> Self {
+    fn with(sigquit_grace: Duration, log: fn(&str)) -> Self {
         let clock: &'static OffsetClock = Box::leak(Box::<OffsetClock>::default());
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("record");
@@ -67,8 +67,8 @@ impl Fixture {
             agent: guard_end,
             generation: GENERATION,
             data_dir: directory.path().to_owned(),
-            mercy,
-            say,
+            sigquit_grace,
+            log,
         };
         let (end, ended) = mpsc::channel();
         std::thread::spawn(move || {
@@ -121,9 +121,9 @@ impl Postmaster {
         self.0.id().cast_signed()
     }
 
-    fn identity(&self) -> Named {
+    fn identity(&self) -> ProcessIdentity {
         let process = Process::of(self.pid()).expect("the postmaster is running");
-        Named { pid: self.pid(), start_ticks: process.start_ticks() }
+        ProcessIdentity { pid: self.pid(), start_ticks: process.start_ticks() }
     }
 
     fn status(&mut self) -> Option<ExitStatus> {
@@ -138,7 +138,7 @@ impl Postmaster {
                 return (status, CLOCK.now());
             }
             assert!(CLOCK.now() - begin < TIMEOUT, "the postmaster did not exit");
-            pause(LOOK_AGAIN);
+            pause(SHORT_POLL_INTERVAL);
         }
     }
 
@@ -165,7 +165,7 @@ fn eventually(what: &str, condition: impl Fn() -> bool) {
     let begin = CLOCK.now();
     while !condition() {
         assert!(CLOCK.now() - begin < TIMEOUT, "{what}");
-        pause(LOOK_AGAIN);
+        pause(SHORT_POLL_INTERVAL);
     }
 }
 
@@ -200,7 +200,7 @@ fn extended_or_cleared_deadline_leaves_server_running() {
 fn unresponsive_server_is_killed_with_its_children() {
     for stopped in [false, true] {
         let (fixture, mut server) =
-            (Fixture::with(MERCY, |_| ()), if stopped { Postmaster::exiting_on_sigquit() } else { Postmaster::ignoring_sigquit() });
+            (Fixture::with(SIGQUIT_GRACE, |_| ()), if stopped { Postmaster::exiting_on_sigquit() } else { Postmaster::ignoring_sigquit() });
         if stopped {
             kill(Pid::from_raw(server.pid()), Signal::SIGSTOP).expect("the postmaster is running");
         }
@@ -219,7 +219,7 @@ fn guard_stops_server_even_if_logging_blocks() {
             std::thread::park();
         }
     }
-    let (fixture, mut server) = (Fixture::with(MERCY, hang), Postmaster::ignoring_sigquit());
+    let (fixture, mut server) = (Fixture::with(SIGQUIT_GRACE, hang), Postmaster::ignoring_sigquit());
     fixture.hold(Duration::from_millis(100), &server);
     let (status, _) = server.wait_for_exit();
     assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));

@@ -126,7 +126,7 @@ struct Usage {
 impl Usage {
     fn of(pid: i32) -> Option<Self> {
         let (state, ticks) = state_and_ticks(pid)?;
-        Some(Self { busy: state.is_busy(), ticks, bytes: processes::bytes_moved(pid).unwrap_or_default() })
+        Some(Self { busy: state.is_busy(), ticks, bytes: processes::io_bytes(pid).unwrap_or_default() })
     }
 }
 

@@ -69,7 +69,7 @@ mod tests {
             ("full disk", refused(Some("53100")), false, 11),
             ("shutdown", refused(Some("57P03")), false, 11),
             ("TLS", refused(None), false, 11),
-            ("timeout", Err(SqlError::Late), false, 11),
+            ("timeout", Err(SqlError::TimedOut), false, 11),
         ] {
             let login = Login::after(7, result, Duration::from_secs(15), Moment::ZERO);
             assert_eq!((login.error(7).is_some(), login.next_at.since_origin().as_secs()), (counts, pause), "{what}");

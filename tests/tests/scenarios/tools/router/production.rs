@@ -79,7 +79,7 @@ async fn planned_operations_over_tls_fail_no_client(store: StoreKind) -> Result<
 }
 
 /// A lagging replica gets no new clients, but keeps its open sessions.
-/// Covered in CI by `reads_go_to_usable_replicas_or_else_to_the_primary`.
+/// Covered in CI by `reads_use_usable_replicas_or_fall_back_to_primary`.
 #[scenario(extended(etcd), safety)]
 async fn only_a_frozen_replica_loses_existing_clients(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {

@@ -11,8 +11,8 @@ use ha_engine::{Cancel, CancelSource};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::lab::{Lab, Node, PATIENCE, bootstrap, eventually, shell, soon, stop_request};
-use crate::timeouts::replacing;
+use crate::lab::{Lab, Node, WAIT_TIMEOUT, bootstrap, eventually, shell, soon, stop_request};
+use crate::timeouts::with_fake_program;
 
 fn method(name: &str, script: &str) -> ReplicaMethod {
     ReplicaMethod::Custom {
@@ -41,16 +41,16 @@ async fn bootstrap_with_statement_logging(lab: Lab) {
     node.bootstrap().await;
     let roles = "SELECT string_agg(format('%s:%s:%s:%s', rolname, rolsuper, rolreplication, rolcanlogin), ' ' ORDER BY rolname) \
                  FROM pg_roles WHERE rolname !~ '^pg_'";
-    assert_eq!(node.must(roles).await, "postgres:t:t:t replicator:f:t:t rewinder:f:f:t");
+    assert_eq!(node.query(roles).await, "postgres:t:t:t replicator:f:t:t rewinder:f:f:t");
     let grants = "SELECT count(*) FROM pg_proc WHERE proname IN ('pg_ls_dir', 'pg_stat_file', 'pg_read_binary_file') \
                   AND has_function_privilege('rewinder', oid, 'EXECUTE')";
-    assert_eq!(node.must(grants).await, "4");
+    assert_eq!(node.query(grants).await, "4");
     let reserved = BootstrapUser { credentials: Credentials::new("pg_reserved", "refused-secret"), attributes: Vec::new() };
     let config = BootstrapSettings { users: vec![reserved], ..bootstrap() };
     let error = node.postgres.post_bootstrap(&config, &Cancel::never()).await.expect_err("PostgreSQL reserves the pg_ prefix");
     assert!(!dcs_core::chain(&error).contains("refused-secret"), "{error}");
     // The logging collector writes asynchronously. Once this statement is in the log, all earlier ones are too.
-    node.must("SELECT 'the last statement'").await;
+    node.query("SELECT 'the last statement'").await;
     let text = eventually("everything is logged", async || {
         let logs = std::fs::read_dir(lab.path().join("log")).expect("a log directory");
         let text: String = logs.flatten().map(|entry| std::fs::read_to_string(entry.path()).unwrap_or_default()).collect();
@@ -78,7 +78,7 @@ async fn legacy_bootstrap_users(lab: Lab) {
     node.postgres.post_bootstrap(&config, &Cancel::never()).await.expect("the users are created");
     let roles = "SELECT string_agg(format('%s:%s:%s:%s:%s', rolname, rolsuper, rolcreaterole, rolcreatedb, rolcanlogin), ' ' ORDER BY rolname) \
                  FROM pg_roles WHERE rolname IN ('admin', 'readers', 'replicator')";
-    assert_eq!(node.must(roles).await, "admin:f:t:t:t readers:f:f:f:f replicator:f:f:f:t");
+    assert_eq!(node.query(roles).await, "admin:f:t:t:t readers:f:f:f:f replicator:f:f:f:t");
 }
 
 /// Must hold: P9-3, P9-4, G3
@@ -143,7 +143,7 @@ fn custom(script: String, recovery_conf: Option<BTreeMap<String, String>>) -> Bo
 async fn custom_bootstrap(lab: Lab) {
     // A cluster with different passwords is restored from a file copy, and recovers to the end of its WAL.
     let origin = lab.primary("origin").await;
-    origin.must("CREATE TABLE t AS SELECT 1; ALTER ROLE postgres PASSWORD 'unknown'").await;
+    origin.query("CREATE TABLE t AS SELECT 1; ALTER ROLE postgres PASSWORD 'unknown'").await;
     let data = origin.data_dir();
     origin.postgres.stop(stop_request(StopMode::Fast), None).await;
     let archive = lab.path().join("archive");
@@ -168,7 +168,7 @@ async fn custom_bootstrap(lab: Lab) {
     .await;
     node.postgres.set_role(Role::Primary);
     node.postgres.post_bootstrap(&config, &Cancel::never()).await.expect("the users are created");
-    assert_eq!(node.must("SELECT count(*) FROM t").await, "1", "the configured password works over TCP");
+    assert_eq!(node.query("SELECT count(*) FROM t").await, "1", "the configured password works over TCP");
     assert!(!node.data_dir().join("recovery.signal").exists());
     let conf = node.file("postgresql.conf");
     assert!(conf.contains("hot_standby = 'on'") && !conf.contains("recovery_target_action"), "{conf}");
@@ -266,7 +266,7 @@ async fn restart_of_fresh_clone(lab: Lab) {
     copy.clone_from(&primary).await;
     let next = lab.node_with(copy.settings.clone());
     next.postgres.adopt(soon()).await;
-    assert_eq!(next.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(next.postgres.restart(WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
     next.standby_monitor().await;
     assert_eq!(next.postgres.local().role, Role::Replica);
     assert!(!copy.data_dir().with_extension("unfinished").exists(), "a clone that was started is complete");
@@ -282,7 +282,7 @@ async fn cancelled_clone(lab: Lab) {
     let (postgres, token) = (std::sync::Arc::clone(&node.postgres), cancel.token());
     let copy = tokio::spawn(async move { postgres.as_ref().clone_from(&source, &token).await });
     eventually("a running base backup", async || {
-        let running = primary.must("SELECT count(*) FROM pg_stat_progress_basebackup").await;
+        let running = primary.query("SELECT count(*) FROM pg_stat_progress_basebackup").await;
         if running == "1" { Ok(()) } else { Err(running) }
     })
     .await;
@@ -318,8 +318,8 @@ async fn slow_bootstrap(lab: Lab) {
         let mut node = lab.node(&format!("by_{name}"));
         let (data, called) = (node.data_dir(), lab.path().join("called"));
         let slow = format!("mkdir -p {0}; echo 15 > {0}/version; mv {0}/version {0}/PG_VERSION; exec sleep 600", data.display());
-        node.settings = replacing(&lab, &node, "initdb", &slow);
-        let node = lab.node_with(replacing(&lab, &node, "pg_controldata", &format!("touch {}; exit 1", called.display())));
+        node.settings = with_fake_program(&lab, &node, "initdb", &slow);
+        let node = lab.node_with(with_fake_program(&lab, &node, "pg_controldata", &format!("touch {}; exit 1", called.display())));
         let (config, source) = (if is_custom { custom(slow, None) } else { bootstrap() }, CancelSource::new());
         let observe = async {
             eventually("PG_VERSION exists", async || data.join("PG_VERSION").metadata().map_err(|error| error.to_string())).await;
@@ -347,10 +347,10 @@ async fn clone_without_a_password_file(lab: Lab) {
 
 async fn clone_with_all_slots_in_use(lab: Lab) {
     let primary = lab.primary("pg1").await;
-    primary.must("SELECT pg_create_physical_replication_slot('pg2', true)").await;
+    primary.query("SELECT pg_create_physical_replication_slot('pg2', true)").await;
     let fill = "SELECT count(pg_create_physical_replication_slot('other' || n)) \
                 FROM generate_series(2, current_setting('max_replication_slots')::int) n";
-    primary.must(fill).await;
+    primary.query(fill).await;
     // Only `pg2` has a slot of its own.
     for name in ["pg2", "pg3"] {
         let node = lab.node(name);
@@ -364,10 +364,10 @@ async fn failed_clone_with_member_slot(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let node = lab.node("pg2");
     node.clone_from(&primary).await;
-    primary.must("SELECT pg_create_physical_replication_slot('pg2', true)").await;
-    let first = primary.must(POSITION).await;
-    primary.must("SELECT pg_switch_wal()").await;
-    primary.must("CHECKPOINT").await;
+    primary.query("SELECT pg_create_physical_replication_slot('pg2', true)").await;
+    let first = primary.query(POSITION).await;
+    primary.query("SELECT pg_switch_wal()").await;
+    primary.query("CHECKPOINT").await;
 
     let keeping = ReplicaMethod::Custom {
         name: "delta".to_owned(),
@@ -378,10 +378,10 @@ async fn failed_clone_with_member_slot(lab: Lab) {
         parameters: Vec::new(),
     };
     assert!(node.postgres.as_ref().clone_from(&source(&primary, vec![keeping]), &Cancel::never()).await.is_err());
-    assert_eq!(primary.must(POSITION).await, first, "the data were kept, and need their WAL");
+    assert_eq!(primary.query(POSITION).await, first, "the data were kept, and need their WAL");
 
     assert!(node.postgres.as_ref().clone_from(&source(&primary, vec![method("script", "exit 1")]), &Cancel::never()).await.is_err());
-    assert_eq!(primary.must(POSITION).await, primary.must("SELECT redo_lsn FROM pg_control_checkpoint()").await);
+    assert_eq!(primary.query(POSITION).await, primary.query("SELECT redo_lsn FROM pg_control_checkpoint()").await);
 }
 
 crate::lab_tests! {

@@ -41,7 +41,7 @@ impl Peers for FakePeers {
     async fn check_failsafe(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         let mut positions = BTreeMap::new();
         for target in targets {
-            tokio::time::sleep(self.0.server(target.name.as_str()).hesitates).await;
+            tokio::time::sleep(self.0.server(target.name.as_str()).failsafe_delay).await;
             let position = self.0.agent(target.name.as_str())?.acknowledge_failsafe(call.clone()).ok()?;
             positions.extend(position.map(|position| (target.name.clone(), position)));
         }
@@ -49,7 +49,7 @@ impl Peers for FakePeers {
     }
 
     async fn is_alive(&self, api_url: &str, _: Deadline) -> bool {
-        self.0.servers().iter().any(|(name, server)| server.has_namesake && api_url.contains(&format!("//{name}:")))
+        self.0.servers().iter().any(|(name, server)| server.has_duplicate_agent && api_url.contains(&format!("//{name}:")))
     }
 }
 
@@ -58,28 +58,28 @@ impl Peers for FakePeers {
 pub(super) struct FakeWatchdog {
     clock: Arc<dyn Clock>,
     /// Whether the device exists.
-    pub(super) there: std::sync::atomic::AtomicBool,
+    pub(super) is_present: std::sync::atomic::AtomicBool,
     /// The recorded calls with their times.
-    pub(super) deeds: Mutex<Vec<(dcs_core::Moment, String)>>,
+    pub(super) calls: Mutex<Vec<(dcs_core::Moment, String)>>,
 }
 
 impl FakeWatchdog {
     pub(super) fn new(clock: &Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self { clock: Arc::clone(clock), there: true.into(), deeds: Mutex::default() })
+        Arc::new(Self { clock: Arc::clone(clock), is_present: true.into(), calls: Mutex::default() })
     }
 
     fn record(&self, call: impl Into<String>) {
-        self.deeds.lock().expect("the mutex is not poisoned").push((self.clock.now(), call.into()));
+        self.calls.lock().expect("the mutex is not poisoned").push((self.clock.now(), call.into()));
     }
 
     /// Returns the recorded calls in order.
-    pub(super) fn deeds(&self) -> Vec<String> {
-        self.deeds.lock().expect("the mutex is not poisoned").iter().map(|(_, call)| call.clone()).collect()
+    pub(super) fn calls(&self) -> Vec<String> {
+        self.calls.lock().expect("the mutex is not poisoned").iter().map(|(_, call)| call.clone()).collect()
     }
 
     /// Returns the time of the last keepalive.
     pub(super) fn last_fed(&self) -> Option<dcs_core::Moment> {
-        let calls = self.deeds.lock().expect("the mutex is not poisoned");
+        let calls = self.calls.lock().expect("the mutex is not poisoned");
         calls.iter().rev().find(|(_, call)| call == "fed").map(|(at, _)| *at)
     }
 }
@@ -87,7 +87,7 @@ impl FakeWatchdog {
 #[async_trait]
 impl Watchdog for FakeWatchdog {
     async fn open(&self, _: &WatchdogSettings) -> Result<WatchdogInfo, WatchdogError> {
-        if !self.there.load(std::sync::atomic::Ordering::Relaxed) {
+        if !self.is_present.load(std::sync::atomic::Ordering::Relaxed) {
             return Err(WatchdogError("no such device".to_owned()));
         }
         self.record("opened");
@@ -100,7 +100,7 @@ impl Watchdog for FakeWatchdog {
     }
 
     async fn timeout(&self) -> Result<i64, WatchdogError> {
-        let calls = self.deeds();
+        let calls = self.calls();
         let set = calls.iter().rev().find_map(|call| call.strip_prefix("timeout ")?.parse().ok());
         Ok(set.unwrap_or(60))
     }
@@ -119,7 +119,7 @@ impl Watchdog for FakeWatchdog {
     }
 
     async fn is_usable(&self, _: &WatchdogSettings) -> bool {
-        self.there.load(std::sync::atomic::Ordering::Relaxed)
+        self.is_present.load(std::sync::atomic::Ordering::Relaxed)
     }
 }
 
@@ -128,14 +128,14 @@ impl Watchdog for FakeWatchdog {
 pub(super) struct FakeGuard {
     held: Mutex<Option<Hold>>,
     /// The deadline that a previous agent has left behind.
-    pub(super) left: Mutex<Option<dcs_core::Moment>>,
+    pub(super) previous_deadline: Mutex<Option<dcs_core::Moment>>,
     /// The record of failsafe promises. `None`, the default, stands for a guard that cannot record them.
     pub(super) promise_file: Mutex<Option<Vec<u8>>>,
 }
 
 impl FakeGuard {
     /// Returns the current `Hold`, or `None` if the guard is disarmed.
-    pub(super) fn holds(&self) -> Option<Hold> {
+    pub(super) fn current_hold(&self) -> Option<Hold> {
         *self.held.lock().expect("the mutex is not poisoned")
     }
 }
@@ -146,7 +146,7 @@ impl LeaseGuard for FakeGuard {
     }
 
     fn left_by_former_agent(&self) -> Option<dcs_core::Moment> {
-        *self.left.lock().expect("the mutex is not poisoned")
+        *self.previous_deadline.lock().expect("the mutex is not poisoned")
     }
 
     fn record_promises(&self, record: &[u8]) -> bool {

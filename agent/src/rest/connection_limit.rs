@@ -18,7 +18,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct ConnectionLimiter {
     permits: Arc<Semaphore>,
     idle: Mutex<Idle>,
 }
@@ -39,21 +39,21 @@ struct Eviction {
 
 /// One connection's slot within the limit. Dropping it frees the slot.
 #[derive(Debug)]
-pub(super) struct Seat {
-    limiter: Arc<Room>,
+pub(super) struct ConnectionSlot {
+    limiter: Arc<ConnectionLimiter>,
     eviction: Arc<Eviction>,
     /// The connection's key in `Idle::connections`, or `None` while a request is in progress.
     ticket: Mutex<Option<u64>>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Room {
+impl ConnectionLimiter {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self { permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), idle: Mutex::default() })
     }
 
     /// Returns a slot for a new connection, or `None` if every connection has a request in progress.
-    pub(super) async fn enter(self: Arc<Self>) -> Option<Arc<Seat>> {
+    pub(super) async fn acquire(self: Arc<Self>) -> Option<Arc<ConnectionSlot>> {
         let permit = match Arc::clone(&self.permits).try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => {
@@ -61,7 +61,7 @@ impl Room {
                 tokio::time::timeout(EVICTION_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await.ok()?.ok()?
             }
         };
-        let slot = Seat { limiter: self, eviction: Arc::default(), ticket: Mutex::default(), _permit: permit };
+        let slot = ConnectionSlot { limiter: self, eviction: Arc::default(), ticket: Mutex::default(), _permit: permit };
         slot.set_idle(true);
         Some(Arc::new(slot))
     }
@@ -81,7 +81,7 @@ impl Room {
     }
 }
 
-impl Seat {
+impl ConnectionSlot {
     pub(super) fn set_idle(&self, is_idle: bool) {
         let (mut idle, mut ticket) = (locked(&self.limiter.idle), locked(&self.ticket));
         if let Some(former) = ticket.take() {
@@ -101,7 +101,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.set_idle(false);
     }

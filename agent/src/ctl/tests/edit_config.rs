@@ -31,7 +31,7 @@ fn with_editor(mut tool: Tool, directory: &tempfile::TempDir, script: &str) -> T
 async fn several_assignments_are_shown_in_one_diff() {
     let mut tool = tool().await;
     let outcome = tool.run(&["edit-config", "demo", "-p", "max_connections=101", "-s", "ttl=31", "--force"]).await;
-    insta::assert_snapshot!("edit_config_set", outcome.whole());
+    insta::assert_snapshot!("edit_config_set", outcome.transcript());
     assert_eq!(
         stored(&tool),
         json!({"ttl": 31, "loop_wait": 10, "postgresql": {"parameters": {"max_connections": 101, "work_mem": "4MB"}}})
@@ -122,7 +122,7 @@ async fn editor_receives_config_and_result_is_stored() {
 #[tokio::test]
 async fn concurrent_change_during_edit_is_not_overwritten() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let tool = tool().await.meanwhile("config", r#"{"ttl":99}"#).answering(&["y"]);
+    let tool = tool().await.with_concurrent_write("config", r#"{"ttl":99}"#).answering(&["y"]);
     let mut tool = with_editor(tool, &directory, "echo 'extra: 1' >> \"$1\"");
     let outcome = tool.run(&["edit-config", "demo"]).await;
     assert_eq!(outcome.error(), "Config modification aborted due to concurrent changes");

@@ -40,8 +40,8 @@ async fn tablespaces_and_wal_elsewhere(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let original = lab.path().join("pg1/space");
     fs::create_dir(&original).expect("a directory");
-    primary.must(&format!("CREATE TABLESPACE fast LOCATION '{}'", original.display())).await;
-    primary.must("CREATE TABLE t TABLESPACE fast AS SELECT 1").await;
+    primary.query(&format!("CREATE TABLESPACE fast LOCATION '{}'", original.display())).await;
+    primary.query("CREATE TABLE t TABLESPACE fast AS SELECT 1").await;
 
     // Like a mount point, the WAL directory can be emptied but not removed.
     let (space, mount) = (lab.path().join("pg2-space"), lab.path().join("pg2-mount"));
@@ -86,8 +86,8 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let original = lab.path().join("pg1/space");
     fs::create_dir(&original).expect("a directory");
-    primary.must(&format!("CREATE TABLESPACE fast LOCATION '{}'", original.display())).await;
-    primary.must("CREATE TABLE t TABLESPACE fast AS SELECT 1").await;
+    primary.query(&format!("CREATE TABLESPACE fast LOCATION '{}'", original.display())).await;
+    primary.query("CREATE TABLE t TABLESPACE fast AS SELECT 1").await;
     let volumes = ["data-volume", "wal-volume", "space-volume"].map(|name| mount_point(&lab, name));
     let [data, wal, space] = &volumes;
     let mapping = json!({"tablespace-mapping": format!("{}={}", original.display(), space.display())});
@@ -131,13 +131,13 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
     check(&standby, "nothing was deleted").await;
 
     standby.postgres.promote(Duration::from_secs(60), &Cancel::never()).await;
-    standby.must("INSERT INTO t VALUES (2)").await;
+    standby.query("INSERT INTO t VALUES (2)").await;
     standby.postgres.stop(stop_request(StopMode::Fast), None).await;
     volumes.iter().for_each(|volume| lock_lost_and_found(volume));
     let options = json!(["progress", "dry", {"source-pgdata": "/nowhere"}]);
     standby.reconfigure(|node| drop(node.postgresql.replica_method_sections.insert("rewind".to_owned(), options))).await;
     assert_eq!(standby.postgres.rewind(&primary.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
-    primary.must("CHECKPOINT").await;
+    primary.query("CHECKPOINT").await;
     check(&standby, "rewind").await;
 }
 
@@ -145,17 +145,17 @@ async fn rewind_user_without_grants(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     second.postgres.promote(Duration::from_secs(60), &Cancel::never()).await;
-    second.must("CREATE TABLE only_here ()").await;
+    second.query("CREATE TABLE only_here ()").await;
     second.postgres.stop(stop_request(StopMode::Fast), None).await;
     let functions = ["pg_read_binary_file(text, bigint, bigint, boolean)", "pg_ls_dir(text, boolean, boolean)"];
     let all = format!("{}, pg_read_binary_file(text), pg_stat_file(text, boolean)", functions.join(", "));
     for function in functions {
-        first.must(&format!("REVOKE EXECUTE ON FUNCTION {all} FROM rewinder; GRANT EXECUTE ON FUNCTION {all} TO rewinder")).await;
-        first.must(&format!("REVOKE EXECUTE ON FUNCTION {function} FROM rewinder")).await;
+        first.query(&format!("REVOKE EXECUTE ON FUNCTION {all} FROM rewinder; GRANT EXECUTE ON FUNCTION {all} TO rewinder")).await;
+        first.query(&format!("REVOKE EXECUTE ON FUNCTION {function} FROM rewinder")).await;
         let outcome = second.postgres.rewind(&first.upstream(), true, &Cancel::never()).await;
         assert_eq!(outcome, RewindOutcome::Refused("pg1".to_owned()), "{function}");
     }
-    first.must(&format!("GRANT EXECUTE ON FUNCTION {all} TO rewinder")).await;
+    first.query(&format!("GRANT EXECUTE ON FUNCTION {all} TO rewinder")).await;
     assert_eq!(second.postgres.rewind(&first.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
 }
 
@@ -177,7 +177,7 @@ async fn custom_conf_and_recovery_conf(lab: Lab) {
     set_parameter(&mut settings, "maintenance_work_mem", "11MB");
     let primary = lab.node_with(settings);
     primary.bootstrap().await;
-    assert_eq!((primary.must("SHOW work_mem").await, primary.must("SHOW maintenance_work_mem").await), ("7MB".into(), "11MB".into()));
+    assert_eq!((primary.query("SHOW work_mem").await, primary.query("SHOW maintenance_work_mem").await), ("7MB".into(), "11MB".into()));
     assert!(primary.file("postgresql.conf").contains(&format!("include '{}'\n", conf.display())));
     assert!(!primary.data_dir().join("postgresql.base.conf").exists());
 
@@ -188,9 +188,9 @@ async fn custom_conf_and_recovery_conf(lab: Lab) {
     standby.clone_from(&primary).await;
     standby.follow(&primary).await;
     standby.eventually_catches_up_with(&primary).await;
-    let shown = [standby.must("SHOW restore_command").await, standby.must("SHOW archive_cleanup_command").await];
+    let shown = [standby.query("SHOW restore_command").await, standby.query("SHOW archive_cleanup_command").await];
     assert_eq!(shown, ["false", "true"]);
-    assert_eq!(standby.must("SHOW recovery_target_name").await, "", "a standby has no target");
+    assert_eq!(standby.query("SHOW recovery_target_name").await, "", "a standby has no target");
 }
 
 /// Must hold: P7-5

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
-use super::{TaskEvent, Tools};
+use super::{TaskContext, TaskEvent};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::{Verdict, parted_at, thrown_away, upstream, verdict};
+use crate::decide::{Verdict, discarded_bytes, divergence_point, upstream, verdict};
 use crate::types::observation::Upstream;
 use crate::types::server::{DivergenceFacts, Inconclusive, StopOutcome, StopRequest, WalToKeep};
 
 /// Timeout for comparing histories with the leader.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Tools {
+impl TaskContext {
     /// Reports how much WAL `operation` discards, and saves it if configured. Returns `false` if saving failed: the WAL must then not be
     /// discarded.
     pub(super) async fn account_for_wal(&self, operation: &str, source: Option<&Upstream>) -> bool {
@@ -28,35 +28,35 @@ impl Tools {
         let since = match &compared {
             // All local WAL also exists elsewhere.
             Ok(facts) if verdict(facts) == Verdict::NotNeed => return true,
-            Ok(facts) => parted_at(facts).map(|lsn| (facts.local_timeline, lsn)),
+            Ok(facts) => divergence_point(facts).map(|lsn| (facts.local_timeline, lsn)),
             Err(_) => None,
         };
         let message = describe_discarded_wal(operation, &compared);
         let record = match &compared {
             Ok(facts) => Record::new(Rule::WalGivenUp, message.clone())
                 .fact("my_timeline", facts.local_timeline)
-                .fact_if("from", parted_at(facts))
+                .fact_if("from", divergence_point(facts))
                 .fact("up_to", last_known_lsn(facts))
-                .fact_if("bytes", thrown_away(facts)),
+                .fact_if("bytes", discarded_bytes(facts)),
             Err(_) => Record::new(Rule::WalGivenUp, message.clone()),
         };
         let Some(directory) = keep else {
             tracing::warn!("{message}; it is not kept, because quorate.keep_divergent_wal is not set");
-            self.tell(TaskEvent::Note(record.fact("kept", "no"))).await;
+            self.send_event(TaskEvent::Note(record.fact("kept", "no"))).await;
             return true;
         };
         match self.postgres.keep_wal(&WalToKeep { directory, since, note: message.clone() }, &self.cancel).await {
             Ok(kept) => {
                 let place = kept.directory.display();
                 tracing::warn!("{message}; a copy of it is in {place} ({} segments)", kept.segments);
-                self.tell(TaskEvent::Note(record.fact("kept", place).fact("segments", kept.segments))).await;
+                self.send_event(TaskEvent::Note(record.fact("kept", place).fact("segments", kept.segments))).await;
                 true
             }
             Err(error) => {
                 let message =
                     format!("{message}; the operation is skipped because that WAL could not be saved to quorate.keep_divergent_wal");
                 tracing::error!("{message}: {error}");
-                self.tell(TaskEvent::Note(Record::new(Rule::WalNotKept, message).fact("error", error))).await;
+                self.send_event(TaskEvent::Note(Record::new(Rule::WalNotKept, message).fact("error", error))).await;
                 false
             }
         }
@@ -93,7 +93,7 @@ fn describe_discarded_wal(operation: &str, compared: &Result<DivergenceFacts, In
         Err(reason) => return format!("{operation} may discard WAL that no other node has; the amount is unknown ({reason})"),
     };
     let (timeline, end) = (facts.local_timeline, last_known_lsn(facts));
-    match (parted_at(facts), thrown_away(facts)) {
+    match (divergence_point(facts), discarded_bytes(facts)) {
         (Some(from), Some(bytes)) => format!("{operation} discards {bytes} bytes of WAL on timeline {timeline}: from {from} up to {end}"),
         _ => format!("{operation} discards the WAL of timeline {timeline}, which the leader never had, up to {end}"),
     }

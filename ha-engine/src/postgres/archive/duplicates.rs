@@ -11,9 +11,9 @@ use dcs_core::model::{Lsn, Timeline};
 
 use super::backlog::Listing;
 use crate::cancel::Cancel;
-use crate::postgres::archiver::{Archiver, ONE_FILE};
+use crate::postgres::archiver::{Archiver, PER_FILE_TIMEOUT};
 use crate::postgres::datadir::wal::{self, Segments, Status, timeline_of};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM_TIMEOUT, blocking};
 use crate::types::wal::{ArchiveProgress, is_segment};
 
 /// The number of times a working archive must reject a file before the file counts as a duplicate.
@@ -49,7 +49,7 @@ pub(super) fn is_needed(name: &str) -> bool {
 impl Archive<'_> {
     /// Queues the files of earlier timelines that the archive may lack. Returns `false` if a checkpoint has removed one, so that the next
     /// listing shows a gap.
-    pub(super) async fn hand_over(&mut self, files: &[String]) -> bool {
+    pub(super) async fn queue_backlog(&mut self, files: &[String]) -> bool {
         // The deferred status keeps a checkpoint from removing the files while the archive is searched.
         for name in files {
             let path = self.archiver.data_dir.join("pg_wal").join(name);
@@ -73,7 +73,7 @@ impl Archive<'_> {
     }
 
     async fn queue(&self, deferred: &[String]) {
-        self.archiver.change(deferred, Status::Deferred, Status::Ready).await;
+        self.archiver.change_statuses(deferred, Status::Deferred, Status::Ready).await;
         self.archiver.wake().await;
     }
 
@@ -94,11 +94,11 @@ impl Archive<'_> {
             return self.archiver.wake().await;
         }
         let foreign: Vec<String> = queued.iter().filter(|name| !is_own(name)).cloned().collect();
-        self.archiver.change(&foreign, Status::Ready, Status::Deferred).await;
+        self.archiver.change_statuses(&foreign, Status::Ready, Status::Deferred).await;
     }
 
     /// Submits the `deferred` files one by one for as long as the archive has or rejects them, and queues the rest.
-    pub(super) async fn resolve(&mut self, deferred: &[String]) {
+    pub(super) async fn resolve_deferred(&mut self, deferred: &[String]) {
         let mut rest = deferred;
         while let [name, later @ ..] = rest {
             let found = self.find(name).await;
@@ -126,12 +126,12 @@ impl Archive<'_> {
     /// Whether the archive rejects `name` although it accepts new segments. A rejected file is deferred again.
     async fn is_rejected(&self, name: &String) -> bool {
         for _ in 0..REQUIRED_REJECTIONS {
-            if self.cancel.is_cancelled() || self.archiver.offer(name).await != Some(false) {
+            if self.cancel.is_cancelled() || self.archiver.submit(name).await != Some(false) {
                 return false;
             }
             let Some(before) = self.archiver.statistics().await else { return false };
             self.complete_segment().await;
-            self.archiver.change(std::slice::from_ref(name), Status::Ready, Status::Deferred).await;
+            self.archiver.change_statuses(std::slice::from_ref(name), Status::Ready, Status::Deferred).await;
             if !self.archiver.succeeds(&before, name).await {
                 return false;
             }
@@ -144,12 +144,12 @@ impl Archive<'_> {
         let data_dir = self.postgres.data_dir();
         let ready = blocking(move || wal::ready(&data_dir)).await.unwrap_or_default();
         if !ready.iter().any(|name| is_segment(name) && timeline_of(name) == Some(self.timeline.0)) {
-            self.postgres.write_marker_record(true, Deadline::after(PROGRAM)).await;
+            self.postgres.write_marker_record(true, Deadline::after(PROGRAM_TIMEOUT)).await;
         }
     }
 
     async fn accepts_duplicate(&self, archived: &str) -> bool {
-        let is_accepted = self.archiver.offer(archived).await == Some(true);
+        let is_accepted = self.archiver.submit(archived).await == Some(true);
         self.archiver.mark(archived, Status::Done).await;
         self.archiver.wake().await;
         is_accepted
@@ -177,7 +177,7 @@ impl Archive<'_> {
     }
 
     /// Removes from the start of `gap` the segments that have since been archived, for example by the former primary.
-    pub(super) async fn close(&self, gap: &mut Option<Range<Lsn>>, listing: &Listing) {
+    pub(super) async fn shrink_gap(&self, gap: &mut Option<Range<Lsn>>, listing: &Listing) {
         while let Some(Range { start, end }) = gap {
             let number = self.segments.number(*start);
             if self.find(&listing.lineage.file(self.segments, number)).await != Some(Archived::Yes) {
@@ -189,7 +189,7 @@ impl Archive<'_> {
 
     /// Checks whether the archive has the file `name`. Returns `None` without a `restore_command`.
     pub(super) async fn find(&self, name: &str) -> Option<Archived> {
-        Some(match self.postgres.fetch_from_archive(self.restore_command.as_ref()?, name, self.cancel, ONE_FILE).await {
+        Some(match self.postgres.fetch_from_archive(self.restore_command.as_ref()?, name, self.cancel, PER_FILE_TIMEOUT).await {
             Ok(Some(content)) if is_segment(name) && content.len() as u64 != self.segments.size() => Archived::Truncated,
             Ok(Some(_)) => Archived::Yes,
             Ok(None) | Err(_) => Archived::No,
@@ -198,7 +198,7 @@ impl Archive<'_> {
 
     async fn is_identical(&self, name: &str) -> bool {
         let Some(command) = &self.restore_command else { return false };
-        let Ok(Some(archived)) = self.postgres.fetch_from_archive(command, name, self.cancel, ONE_FILE).await else { return false };
+        let Ok(Some(archived)) = self.postgres.fetch_from_archive(command, name, self.cancel, PER_FILE_TIMEOUT).await else { return false };
         let path = self.postgres.data_dir().join("pg_wal").join(name);
         blocking(move || std::fs::read(path).is_ok_and(|local| local == archived)).await
     }

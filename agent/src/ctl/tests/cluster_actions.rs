@@ -16,7 +16,7 @@ async fn switchover_prompts_use_defaults_and_abort_on_no() {
     let mut tool = Tool::with(&DEMO).await.answering(&["", "", "", "n"]);
     let outcome = tool.run(&["switchover", "demo"]).await;
     assert!(outcome.requests.is_empty());
-    insta::assert_snapshot!("switchover_declined", outcome.whole());
+    insta::assert_snapshot!("switchover_declined", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -24,7 +24,7 @@ async fn forced_switchover_skips_prompts_and_lists_members_again() {
     let mut tool = Tool::with(&DEMO).await.agent(SWITCHOVER, 200, "Successfully switched over to \"pg1\"");
     let outcome = tool.run(&["switchover", "demo", "--force"]).await;
     assert_eq!(outcome.requests, [format!(r#"{SWITCHOVER} {{"candidate":null,"leader":"pg0"}}"#)]);
-    insta::assert_snapshot!("switchover_forced", outcome.whole());
+    insta::assert_snapshot!("switchover_forced", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -45,7 +45,7 @@ async fn scheduled_switchover_is_sent_with_local_offset() {
         outcome.requests,
         [format!(r#"{SWITCHOVER} {{"candidate":"pg1","leader":"pg0","scheduled_at":"2031-01-01T12:00:00+02:00"}}"#)]
     );
-    insta::assert_snapshot!("switchover_scheduled", outcome.whole());
+    insta::assert_snapshot!("switchover_scheduled", outcome.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,7 +140,7 @@ async fn standby_cluster_switchover_prompts_for_standby_leader() {
     let keys = with(&[("config", r#"{"standby_cluster":{"host":"x"}}"#)]);
     let outcome = Tool::with(&keys).await.run(&["switchover", "demo"]).await;
     assert_eq!(outcome.after_table(), "Standby Leader [pg0]: ");
-    assert_eq!(outcome.whole().lines().rev().nth(1), Some("Aborted!"));
+    assert_eq!(outcome.transcript().lines().rev().nth(1), Some("Aborted!"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +203,7 @@ async fn pause_and_resume_use_first_reachable_member() {
     assert_eq!(outcome.printed, "Failed: resume cluster management status code=503, (no)\n");
     assert_eq!(outcome.requests, [r#"PATCH http://pg0:8008/config {"pause":null}"#]);
 
-    let whole = Tool::with(&DEMO).await.run(&["pause", "demo"]).await.whole();
+    let whole = Tool::with(&DEMO).await.run(&["pause", "demo"]).await.transcript();
     assert!(whole.ends_with("Error: Can not find accessible cluster member\n--- exit 1\n"), "{whole}");
 }
 

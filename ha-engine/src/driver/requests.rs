@@ -7,11 +7,11 @@ use dcs_core::{Acquisition, Dcs, Deadline, Fate, InitializeWrite, Interest, Memb
 use futures::future::join_all;
 
 use super::Engine;
-use super::failsafe::settled_by_acquisition;
-use super::polling::PEER;
+use super::failsafe::acquisition_outcome;
+use super::polling::PEER_TIMEOUT;
 use crate::decide::events::Event;
 use crate::decide::state::action::{Answer, Ask, SyncWrite};
-use crate::decide::state::shared_timeline::Compared;
+use crate::decide::state::shared_timeline::ComparisonOutcome;
 use crate::ports::{Peers, Postgres};
 use crate::types::exclusion::Wanted;
 use crate::types::observation::{StoreFailed, Upstream};
@@ -25,9 +25,9 @@ const SET_NAMES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2)
 
 impl Engine {
     /// Serves all requests of one step: reads concurrently, writes sequentially.
-    pub(super) async fn answer(&mut self, requests: Vec<Ask>) -> Vec<(Ask, Answer)> {
+    pub(super) async fn serve_requests(&mut self, requests: Vec<Ask>) -> Vec<(Ask, Answer)> {
         let (dcs, postgres, peers) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres), Arc::clone(&self.peers));
-        let reads = self.renewing(join_all(requests.iter().map(|ask| read(&*dcs, &*postgres, &*peers, ask)))).await;
+        let reads = self.while_renewing(join_all(requests.iter().map(|ask| read(&*dcs, &*postgres, &*peers, ask)))).await;
         let mut responses = Vec::new();
         for (ask, read) in requests.into_iter().zip(reads) {
             let response = if let Some(response) = read { response } else { self.write(&ask).await };
@@ -48,13 +48,13 @@ impl Engine {
     async fn compare_with(&mut self, leader: &Upstream) -> Option<DivergenceFacts> {
         let deadline = self.comparison_deadline(Deadline::after(READ_TIMEOUT));
         let mut facts = self.postgres.observe_divergence(leader, deadline).await;
-        let probe = self.comparison_deadline(Deadline::after(PEER));
+        let probe = self.comparison_deadline(Deadline::after(PEER_TIMEOUT));
         let reachable = facts.is_err() && !leader.remote && self.postgres.accepts_connections(leader, probe).await;
         if reachable && !self.state.was_comparison_refused() {
             // The leader may have come back between the comparison and the probe.
             facts = self.postgres.observe_divergence(leader, self.comparison_deadline(Deadline::after(READ_TIMEOUT))).await;
         }
-        let failure = if reachable { Compared::Refused } else { Compared::Unreachable };
+        let failure = if reachable { ComparisonOutcome::Refused } else { ComparisonOutcome::Unreachable };
         self.report(Event::Compared(&leader.name, facts.as_ref().map_err(|_| failure)));
         facts.inspect_err(|reason| tracing::info!("{reason}")).ok()
     }
@@ -62,13 +62,13 @@ impl Engine {
     async fn write(&mut self, ask: &Ask) -> Answer {
         let (dcs, postgres) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres));
         match ask {
-            Ask::Word(appeal) => self.ask_for_word(appeal).await,
+            Ask::Word(appeal) => self.run_failsafe_check(appeal).await,
             Ask::Divergence(leader) => Answer::Divergence(self.compare_with(leader).await),
             Ask::RenewLock => {
                 Answer::Renewal(if let Some(view) = self.store.view.clone() { self.renew(&view).await } else { Err(StoreFailed) })
             }
             Ask::AcquireLock | Ask::TakeLock => {
-                let request = match self.begin(Wanted::New) {
+                let request = match self.begin_lock_request(Wanted::New) {
                     Ok(request) => request,
                     Err(promise) => return Answer::Promised(promise),
                 };
@@ -77,7 +77,7 @@ impl Engine {
                     Ask::TakeLock => self.dcs.take_leader(deadline).await,
                     _ => self.dcs.attempt_to_acquire_leader(deadline).await,
                 };
-                self.guards.exclusion.lock().settle(request, settled_by_acquisition(&outcome));
+                self.guards.exclusion.lock().settle(request, acquisition_outcome(&outcome));
                 if let Ok(Acquisition::Won(lease)) = outcome {
                     self.store.acquired = Some(lease);
                     self.report(Event::LockAcquired);
@@ -85,7 +85,7 @@ impl Engine {
                 Answer::Acquisition(outcome.map_err(|error| self.store_failed(&error)))
             }
             Ask::Load(_) => Answer::View(match self.dcs.load(self.store_deadline()).await {
-                Ok(view) => Ok(self.take_view(view)),
+                Ok(view) => Ok(self.adopt_view(view)),
                 Err(error) => Err(self.store_failed(&error)),
             }),
             Ask::ClaimBootstrap => {
@@ -101,17 +101,19 @@ impl Engine {
                 response
             }
             Ask::WriteFailover(request, expected) => {
-                let outcome = self.writing(dcs.set_failover(request, expected.as_ref(), self.short_write())).await;
+                let outcome = self.write_while_renewing(dcs.set_failover(request, expected.as_ref(), self.short_write())).await;
                 written("write the failover key", outcome.map(|write| write.is_applied()))
             }
-            Ask::DeleteSync(expected) => written("clear /sync", self.writing(dcs.delete_sync(expected.as_ref(), self.short_write())).await),
+            Ask::DeleteSync(expected) => {
+                written("clear /sync", self.write_while_renewing(dcs.delete_sync(expected.as_ref(), self.short_write())).await)
+            }
             Ask::WriteSync(..) if self.has_lease_expired() => {
                 tracing::warn!("not writing the synchronous state: the lease of this cycle has expired");
                 Answer::SyncWritten(SyncWrite::Refused)
             }
             Ask::WriteSync(record, expected) => {
                 let deadline = Deadline::after(self.settings.global.retry_timeout);
-                Answer::SyncWritten(match self.writing(write_sync(&*dcs, record, expected.as_ref(), deadline)).await {
+                Answer::SyncWritten(match self.write_while_renewing(write_sync(&*dcs, record, expected.as_ref(), deadline)).await {
                     Ok(Write::Applied(revision)) => SyncWrite::Applied(revision),
                     Ok(Write::Refused) => {
                         tracing::info!("Synchronous replication key updated by someone else");
@@ -125,7 +127,7 @@ impl Engine {
             }
             Ask::ClaimData => {
                 let deadline = self.within_lease(Deadline::after(READ_TIMEOUT));
-                let claimed = match self.renewing(deadline.bound("the data directory", postgres.claim_data())).await {
+                let claimed = match self.while_renewing(deadline.bound("the data directory", postgres.claim_data())).await {
                     Ok(claimed) => claimed.map_err(|error| error.to_string()),
                     Err(timed_out) => Err(timed_out.to_string()),
                 };
@@ -152,7 +154,7 @@ impl Engine {
     /// Sets `synchronous_standby_names`, or restores the configured value.
     async fn set_names(&mut self, text: Option<&str>) -> Answer {
         let (postgres, deadline) = (Arc::clone(&self.postgres), self.within_lease(Deadline::after(SET_NAMES_TIMEOUT)));
-        let set = self.renewing(postgres.set_synchronous_names(text, deadline)).await.inspect_err(|error| match text {
+        let set = self.while_renewing(postgres.set_synchronous_names(text, deadline)).await.inspect_err(|error| match text {
             Some(text) => tracing::warn!("synchronous_standby_names could not be set to '{text}': {error}"),
             None => tracing::warn!("the configured synchronous_standby_names has not taken effect yet: {error}"),
         });
@@ -183,12 +185,12 @@ fn written(action: &str, outcome: Result<bool, dcs_core::Error>) -> Answer {
 async fn read(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &Ask) -> Option<Answer> {
     let deadline = Deadline::after(READ_TIMEOUT);
     Some(match ask {
-        Ask::Poll(targets) => Answer::Peers(peers.reports(targets, Deadline::after(PEER)).await),
+        Ask::Poll(targets) => Answer::Peers(peers.reports(targets, Deadline::after(PEER_TIMEOUT)).await),
         Ask::PollWithin(targets, limit) => Answer::Peers(peers.reports(targets, Deadline::after(*limit)).await),
         Ask::ControlData => Answer::ControlData(postgres.control_data(deadline).await.ok()),
-        Ask::Position(leader) => Answer::Position(postgres.position_of(leader, Deadline::after(PEER)).await),
+        Ask::Position(leader) => Answer::Position(postgres.position_of(leader, Deadline::after(PEER_TIMEOUT)).await),
         Ask::RecoveryDiff(plan) => Answer::RecoveryDiff(postgres.recovery_diff(plan, deadline).await),
-        Ask::OwnTimeline => Answer::OwnTimeline(postgres.own_timeline(Deadline::after(PEER)).await),
+        Ask::OwnTimeline => Answer::OwnTimeline(postgres.own_timeline(Deadline::after(PEER_TIMEOUT)).await),
         Ask::HistoryFile(timeline) => {
             let file = postgres.history_file(*timeline).await;
             Answer::HistoryFile(file.map(|(lines, written)| (lines, dcs_core::model::ScheduledTime::from(&written).to_string())))

@@ -10,7 +10,7 @@ use ha_engine::ports::{CallbackEvent, Postgres, PromoteOutcome, StartOutcome, St
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{Credentials, EffectiveSettings};
 
-use crate::lab::{Lab, Node, PATIENCE, eventually, free_port, shell, soon, stop_request};
+use crate::lab::{Lab, Node, WAIT_TIMEOUT, eventually, free_port, shell, soon, stop_request};
 
 fn set_parameter(settings: &mut EffectiveSettings, name: &str, value: &str) {
     settings.postgresql.parameters.insert(name.to_owned(), value.to_owned());
@@ -30,7 +30,7 @@ async fn parameter_changes(lab: Lab) {
     let pending = node.postgres.local().pending_restart;
     let change = PendingRestart { old_value: "16MB".to_owned(), new_value: "32MB".to_owned() };
     assert_eq!(pending.into_iter().collect::<Vec<_>>(), [("shared_buffers".to_owned(), change)]);
-    assert_eq!((node.must("SHOW work_mem").await, node.must("SHOW my.ext").await), ("8MB".into(), "it's".into()));
+    assert_eq!((node.query("SHOW work_mem").await, node.query("SHOW my.ext").await), ("8MB".into(), "it's".into()));
     let conf = node.file("postgresql.conf");
     assert!(conf.contains("my.ext = 'it''s'\n") && !conf.contains("foo_bar"), "{conf}");
     assert_eq!(node.pid(), pid);
@@ -40,13 +40,13 @@ async fn parameter_changes(lab: Lab) {
     assert!(node.postgres.local().pending_restart.is_empty());
 
     // A change made without the agent appears as a pending restart at the next reload. A restart clears it.
-    node.must("ALTER SYSTEM SET max_files_per_process = 900").await;
+    node.query("ALTER SYSTEM SET max_files_per_process = 900").await;
     node.postgres.apply_settings(std::sync::Arc::new(node.settings.clone()), true).await;
     let pending = node.postgres.local().pending_restart;
     assert_eq!(pending.keys().collect::<Vec<_>>(), ["max_files_per_process"]);
     assert_eq!(node.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert!(node.postgres.local().pending_restart.is_empty());
-    assert_eq!(node.must("SHOW max_files_per_process").await, "900");
+    assert_eq!(node.query("SHOW max_files_per_process").await, "900");
 }
 
 /// Must hold: C7-3
@@ -80,7 +80,7 @@ async fn access_changes(lab: Lab) {
         settings.postgresql.pg_ident = Some(vec!["map a b".to_owned()]);
     })
     .await;
-    assert_eq!(node.must("SELECT auth_method FROM pg_hba_file_rules LIMIT 1").await, "reject");
+    assert_eq!(node.query("SELECT auth_method FROM pg_hba_file_rules LIMIT 1").await, "reject");
     assert!(node.file("pg_ident.conf").ends_with("\nmap a b\n"));
 }
 
@@ -97,7 +97,7 @@ async fn corrected_password(lab: Lab) {
     // The first attempt still connects with the wrong password.
     assert!(!other.apply_settings(std::sync::Arc::clone(&settings), false).await);
     assert!(other.apply_settings(settings, true).await);
-    assert_eq!(node.must("SHOW work_mem").await, "5MB");
+    assert_eq!(node.query("SHOW work_mem").await, "5MB");
 }
 
 fn record_to(settings: &mut EffectiveSettings, log: &Path) {
@@ -148,7 +148,7 @@ async fn callback_sequence(lab: Lab) {
     };
     tokio::join!(first.postgres.stop(stop_request(StopMode::Fast), None), release);
     assert_eq!(recorded(&logs[0], 2).await[1], "on_stop primary batman");
-    assert_eq!(second.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
+    assert_eq!(second.postgres.promote(WAIT_TIMEOUT, &Cancel::never()).await, PromoteOutcome::Promoted);
     assert_eq!(recorded(&logs[1], 2).await[1], "on_role_change primary batman");
     first.follow(&second).await;
     assert_eq!(recorded(&logs[0], 3).await[2], "on_role_change replica batman");

@@ -189,7 +189,7 @@ async fn postmaster_crash(lab: Lab) {
         let killed = Instant::now();
         node.kill_postmaster();
         took.push(ended.await.expect("no panic") - killed);
-        // A zombie that init has not reaped yet counts as dead (trap 6).
+        // A zombie that init has not reaped yet counts as dead.
         assert_eq!(node.observe().await.postmaster, Postmaster::None);
         assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
     }
@@ -299,7 +299,7 @@ async fn reports_are_shared(lab: Lab) {
     assert_eq!((text("usename"), text("application_name"), text("state")), ("replicator".into(), "pg2".into(), "streaming".into()));
     let second = node.postgres.report(Duration::from_secs(60), soon()).await;
     assert!(Arc::ptr_eq(&first, &second), "the second report reuses the first query");
-    node.must("CREATE TABLE t AS SELECT 1").await;
+    node.query("CREATE TABLE t AS SELECT 1").await;
     eventually("a replayed transaction", async || {
         let report = standby.postgres.report(Duration::ZERO, soon()).await;
         report.server.as_ref().and_then(|status| status.replayed_timestamp.clone()).ok_or("none".to_owned())

@@ -6,13 +6,13 @@ use crate::config::LogLevel;
 
 /// Suppresses the redundant lines of idle cycles.
 #[derive(Debug, Default)]
-pub(super) struct Thinner {
+pub(super) struct IdleCycleFilter {
     /// The `Lock owner: …` record, held back until it is known whether the cycle was idle.
     held: Option<Record>,
     last_routine: Option<String>,
 }
 
-impl Thinner {
+impl IdleCycleFilter {
     /// Returns the records to print for `record`, in order. Records are suppressed only if the level is exactly `INFO`.
     pub(super) fn pass(&mut self, record: Record, level: LogLevel, deduplicate: bool) -> Vec<Record> {
         if level != LogLevel::Info {
@@ -41,13 +41,13 @@ mod tests {
     use super::*;
 
     fn engine(message: &str) -> Record {
-        let mut record = Record::own(LogLevel::Info, message.to_owned());
+        let mut record = Record::internal(LogLevel::Info, message.to_owned());
         record.name = "patroni.ha".to_owned();
         record
     }
 
     fn printed(messages: &[Record], level: LogLevel, deduplicate: bool) -> Vec<String> {
-        let mut thinner = Thinner::default();
+        let mut thinner = IdleCycleFilter::default();
         let pass = |record: &Record| thinner.pass(record.clone(), level, deduplicate);
         messages.iter().flat_map(pass).map(|record| record.message).collect()
     }

@@ -36,19 +36,19 @@ impl World {
     }
 
     /// Runs the election for `candidate`, and promotes it if it wins. With `may_fail`, it may crash at any step.
-    pub(super) fn race(&mut self, candidate: usize, may_fail: bool) -> Result<(), Lost> {
+    pub(super) fn race(&mut self, candidate: usize, may_fail: bool) -> Result<(), Violation> {
         if self.primary.is_some() || !self.nodes[candidate].up {
             return Ok(());
         }
         let all: Vec<usize> = (0..self.nodes.len()).filter(|at| *at != candidate && self.nodes[*at].up).collect();
-        let reached: Vec<usize> = all.into_iter().filter(|_| !may_fail || self.dice.u8(0..8) < self.reach).collect();
+        let reached: Vec<usize> = all.into_iter().filter(|_| !may_fail || self.rng.u8(0..8) < self.reach_eighths).collect();
         let elected_by = self.revision;
         if !self.wins(candidate, &reached) {
             return Ok(());
         }
         // A delayed write of the former leader may arrive while the winner takes the lock.
-        if self.dice.bool() {
-            self.arrive();
+        if self.rng.bool() {
+            self.deliver_late_write();
         }
         // Another node may also have won first, led for a while and failed.
         if may_fail && self.chance(8) {
@@ -80,35 +80,35 @@ impl World {
     }
 
     /// Makes another node take the lock, commit, and crash.
-    fn let_another_node_lead(&mut self, candidate: usize) -> Result<(), Lost> {
+    fn let_another_node_lead(&mut self, candidate: usize) -> Result<(), Violation> {
         let others: Vec<usize> = (0..self.nodes.len()).filter(|at| *at != candidate && self.nodes[*at].up).collect();
         if others.is_empty() {
             return Ok(());
         }
-        let other = others[self.dice.usize(0..others.len())];
+        let other = others[self.rng.usize(0..others.len())];
         self.race(other, true)?;
-        for _ in 0..self.dice.usize(0..8) {
-            let at = self.dice.usize(0..self.nodes.len());
-            match self.dice.u8(0..4) {
+        for _ in 0..self.rng.usize(0..8) {
+            let at = self.rng.usize(0..self.nodes.len());
+            match self.rng.u8(0..4) {
                 // A candidate does not stream from another node during its election.
                 0 if at != candidate => self.connect(at),
                 1 => self.receive(at, 3),
-                2 => self.tell(at),
-                _ => drop(self.make_move()),
+                2 => self.report_position(at),
+                _ => drop(self.run_step()),
             }
-            self.settle_text();
+            self.apply_names();
             self.write();
         }
         self.lose_primary(true);
         Ok(())
     }
 
-    pub(super) fn promote(&mut self, at: usize, text: &str) -> Result<(), Lost> {
+    pub(super) fn promote(&mut self, at: usize, text: &str) -> Result<(), Violation> {
         let number = self.number();
         let newest = self.nodes.iter().map(|node| node.timeline).max().unwrap_or(1);
         let node = &mut self.nodes[at];
         if let Some(missing) = self.acknowledged.iter().find(|commit| node.log.binary_search(commit).is_err()) {
-            return Err(Lost::Commit { node: node.name.clone(), commit: *missing, sync: self.sync.clone() });
+            return Err(Violation::Commit { node: node.name.clone(), commit: *missing, sync: self.sync.clone() });
         }
         let switch =
             HistoryLine { timeline: node.timeline, lsn: Lsn(length(&node.log)), reason: String::new(), timestamp: None, new_leader: None };
@@ -120,7 +120,7 @@ impl World {
         }
         node.history.push(HistoryLine { timeline: newest, ..switch });
         node.timeline = newest + 1;
-        let answered = node.log.len();
+        let acknowledged_len = node.log.len();
         node.log.push(number);
         let names = StandbyNames::parse(text).expect("the rules write a valid setting");
         self.primary = Some(Primary {
@@ -129,11 +129,11 @@ impl World {
             in_force: names.clone(),
             names,
             confirmed: false,
-            answered,
+            acknowledged_len,
             since: self.events,
             proof: Proof::default(),
         });
-        self.answer();
+        self.acknowledge_commits();
         Ok(())
     }
 }

@@ -106,12 +106,12 @@ pub(super) struct Workers {
     pub(super) archive: Worker<Option<ArchiveReport>>,
     pub(super) wal_probe: Worker<Option<MissingSegment>>,
     /// Checks whether the server would accept a withheld setting by now.
-    pub(super) settings_trial: Worker<bool>,
+    pub(super) settings_check: Worker<bool>,
     replay: Worker<()>,
 }
 
 impl Workers {
-    pub(super) fn tend_slots(&mut self, postgres: &Arc<dyn Postgres>, work: LogicalWork) {
+    pub(super) fn maintain_slots(&mut self, postgres: &Arc<dyn Postgres>, work: LogicalWork) {
         let postgres = Arc::clone(postgres);
         self.slots.begin(|cancel| async move {
             let report = postgres.tend_logical_slots(&work, &cancel).await;
@@ -153,7 +153,7 @@ impl Workers {
         self.slots.abandon();
         self.archive.abandon();
         self.wal_probe.abandon();
-        self.settings_trial.abandon();
+        self.settings_check.abandon();
         self.replay.abandon();
     }
 
@@ -172,7 +172,7 @@ impl Workers {
             should_wake = self.slots.ended() => should_wake,
             should_wake = self.archive.ended() => should_wake,
             should_wake = self.wal_probe.ended() => should_wake,
-            should_wake = self.settings_trial.ended() => should_wake,
+            should_wake = self.settings_check.ended() => should_wake,
         }
     }
 }
@@ -196,13 +196,13 @@ impl Engine {
     pub(super) async fn enforce_feedback(&mut self, on: bool) {
         let deadline = self.deadline_before_renewal(self.clock.now());
         let postgres = Arc::clone(&self.postgres);
-        let outcome = match self.renewing(deadline.bound("a new hot_standby_feedback", postgres.enforce_feedback(on))).await {
+        let outcome = match self.while_renewing(deadline.bound("a new hot_standby_feedback", postgres.enforce_feedback(on))).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
             Err(timed_out) => Err(timed_out.to_string()),
         };
         if let Err(error) = outcome {
             tracing::warn!("hot_standby_feedback could not be changed: {error}");
-            self.report(Event::FeedbackUnchanged);
+            self.report(Event::FeedbackChangeFailed);
         }
     }
 }

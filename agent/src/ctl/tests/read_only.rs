@@ -8,7 +8,7 @@ use crate::ctl::testing::{DEMO, Tool};
 #[tokio::test(start_paused = true)]
 async fn read_only_commands_do_not_modify_store() {
     let mut tool = Tool::with(&DEMO).await;
-    let before = tool.everything_stored();
+    let before = tool.dump_store();
     let commands = [
         &["list", "demo"][..],
         &["topology", "demo"],
@@ -20,7 +20,7 @@ async fn read_only_commands_do_not_modify_store() {
     for command in commands {
         assert!(tool.run(command).await.failure.is_none(), "{command:?}");
     }
-    assert_eq!(tool.everything_stored(), before, "no key, lease or revision may be created");
+    assert_eq!(tool.dump_store(), before, "no key, lease or revision may be created");
 }
 
 const HISTORY: &str = r#"[[1,25623960,"no recovery target specified","2024-01-01T00:00:00.123456+00:00","pg1"],[2,25624000,"x"]]"#;
@@ -28,7 +28,7 @@ const HISTORY: &str = r#"[[1,25623960,"no recovery target specified","2024-01-01
 #[tokio::test(start_paused = true)]
 async fn list_prints_one_table_per_cluster() {
     let mut tool = Tool::with(&DEMO).await;
-    insta::assert_snapshot!("list_two", tool.run(&["list", "demo", "nosuch", "-t"]).await.whole());
+    insta::assert_snapshot!("list_two", tool.run(&["list", "demo", "nosuch", "-t"]).await.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,7 +40,7 @@ async fn cluster_name_defaults_to_configured_scope() {
         ("", true),
         "without a cluster name, list only logs a warning"
     );
-    insta::assert_snapshot!("no_cluster_name", tool.run(&["show-config"]).await.whole());
+    insta::assert_snapshot!("no_cluster_name", tool.run(&["show-config"]).await.transcript());
 
     tool.settings.scope = Some("demo".to_owned());
     assert!(tool.run(&["list"]).await.printed.starts_with("+ Cluster: demo ("));
@@ -89,9 +89,9 @@ async fn list_watch_rereads_store_until_interrupted() {
 async fn history_shows_stored_values_and_pads_short_entries() {
     let mut tool = Tool::with(&[("history", HISTORY)]).await;
     for format in ["pretty", "tsv", "json", "yaml"] {
-        insta::assert_snapshot!(format!("history_{format}"), tool.run(&["history", "demo", "-f", format]).await.whole());
+        insta::assert_snapshot!(format!("history_{format}"), tool.run(&["history", "demo", "-f", format]).await.transcript());
     }
-    insta::assert_snapshot!("history_empty", tool.run(&["history", "nosuch"]).await.whole());
+    insta::assert_snapshot!("history_empty", tool.run(&["history", "nosuch"]).await.transcript());
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,7 +123,7 @@ async fn dsn_prints_first_matching_member() {
     let mut mixed_case = Tool::with(&[("leader", "a"), ("members/a", r#"{"conn_url":"postgres://DB1.Example:5433/postgres"}"#)]).await;
     assert_eq!(mixed_case.run(&["dsn", "demo"]).await.printed, "host=db1.example port=5433\n");
     let mut leader_only = Tool::with(&DEMO[..4]).await;
-    assert_eq!(leader_only.run(&["dsn", "demo", "-r", "replica"]).await.whole().lines().last(), Some("--- exit 1"));
+    assert_eq!(leader_only.run(&["dsn", "demo", "-r", "replica"]).await.transcript().lines().last(), Some("--- exit 1"));
 }
 
 /// Must hold: T4-4

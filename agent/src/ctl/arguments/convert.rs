@@ -12,14 +12,14 @@ use crate::ctl::commands::{
     restart, show_config, switchover, upgrade_agent, version, why,
 };
 use crate::ctl::render::output::Format;
-use crate::ctl::syntax::operation::{TypedBackup, TypedOperation, TypedRestore, TypedUpgradePostgres};
+use crate::ctl::syntax::operation::{BackupArgs, OperationArgs, RestoreArgs, UpgradePostgresArgs};
 use crate::ctl::syntax::{
-    OnClusters, OptionalCluster, RequiredCluster, Typed, TypedCommand, TypedDemoteCluster, TypedEditConfig, TypedFlush, TypedFormat,
-    TypedPause, TypedQuery, TypedRestart, TypedUpgradeAgent, Watch, usage,
+    Cli, DemoteClusterArgs, EditConfigArgs, FlushArgs, FormatArg, OnClusters, OptionalCluster, PauseArgs, QueryArgs, RequiredCluster,
+    RestartArgs, TopLevelCommand, UpgradeAgentArgs, Watch, usage,
 };
 use crate::ctl::target::{Global, Target};
 
-impl TypedBackup {
+impl BackupArgs {
     fn into_job(self) -> Job {
         let action = match self {
             Self { list: true, format, .. } => backup::Action::List(format.into()),
@@ -30,13 +30,13 @@ impl TypedBackup {
     }
 }
 
-impl From<TypedFormat> for Format {
-    fn from(format: TypedFormat) -> Self {
+impl From<FormatArg> for Format {
+    fn from(format: FormatArg) -> Self {
         match format {
-            TypedFormat::Pretty => Self::Pretty,
-            TypedFormat::Tsv => Self::Tsv,
-            TypedFormat::Json => Self::Json,
-            TypedFormat::Yaml | TypedFormat::Yml => Self::Yaml,
+            FormatArg::Pretty => Self::Pretty,
+            FormatArg::Tsv => Self::Tsv,
+            FormatArg::Json => Self::Json,
+            FormatArg::Yaml | FormatArg::Yml => Self::Yaml,
         }
     }
 }
@@ -69,12 +69,12 @@ impl RequiredCluster {
     }
 }
 
-impl Typed {
+impl Cli {
     /// Converts the parsed arguments to a command.
-    pub(in crate::ctl::arguments) fn meaning(self, program: &str) -> Result<Request, Failure> {
+    pub(in crate::ctl::arguments) fn into_request(self, program: &str) -> Result<Request, Failure> {
         let job = match self.command {
-            TypedCommand::OnClusters(command) => command.into_job(program)?,
-            TypedCommand::ForTheShell(wanted) => return Ok(Request::ForTheShell(wanted)),
+            TopLevelCommand::OnClusters(command) => command.into_job(program)?,
+            TopLevelCommand::ForTheShell(wanted) => return Ok(Request::ShellSupport(wanted)),
         };
         let global = Global { config_file: self.config_file, dcs_url: self.dcs_url, insecure: self.insecure };
         Ok(Request::Run { global, is_strict: self.strict, job: Box::new(job) })
@@ -106,14 +106,14 @@ impl OnClusters {
             }
             Self::Start(args) => return Ok(Job::Start(args.cluster.target())),
             Self::Stop(args) => return Ok(Job::Stop { target: args.cluster.target(), force: args.force.force }),
-            Self::UpgradeAgent(TypedUpgradeAgent { cluster, members, force }) => {
+            Self::UpgradeAgent(UpgradeAgentArgs { cluster, members, force }) => {
                 return Ok(Job::UpgradeAgent(upgrade_agent::Options { target: cluster.target(), members, force: force.force }));
             }
-            Self::UpgradePostgres(TypedUpgradePostgres { to, keep, go_back, common }) => {
+            Self::UpgradePostgres(UpgradePostgresArgs { to, keep, go_back, common }) => {
                 let request = to.map(|to| OperationRequest::upgrade(to, keep.as_deref())).or(go_back.then(OperationRequest::go_back));
                 return common.job(program, false, request, "'--to'");
             }
-            Self::Restore(TypedRestore { to_time, to_lsn, to_name, rehearse, common }) => {
+            Self::Restore(RestoreArgs { to_time, to_lsn, to_name, rehearse, common }) => {
                 let target = to_time.map(RecoveryTarget::Time).or(to_lsn.map(RecoveryTarget::Lsn)).or(to_name.map(RecoveryTarget::Name));
                 let request = target.map(OperationRequest::restore).or(rehearse.then(OperationRequest::rehearse));
                 return common.job(program, true, request, "'--to-time', '--to-lsn', '--to-name' or '--rehearse'");
@@ -196,7 +196,7 @@ impl OnClusters {
     }
 }
 
-impl TypedOperation {
+impl OperationArgs {
     /// Builds the job. Without a `request` or `--abort`, returns a usage error that names the `required` options.
     fn job(self, program: &str, is_restore: bool, request: Option<OperationRequest>, required: &str) -> Result<Job, Failure> {
         let (target, is_complete) = (Target { cluster: Some(self.cluster), ..Target::default() }, request.is_some() || self.abort);
@@ -206,7 +206,7 @@ impl TypedOperation {
     }
 }
 
-impl TypedDemoteCluster {
+impl DemoteClusterArgs {
     fn options(self) -> cluster_role::Options {
         let Self { cluster, host, port, restore_command, primary_slot_name, force } = self;
         cluster_role::Options {
@@ -217,20 +217,20 @@ impl TypedDemoteCluster {
     }
 }
 
-impl TypedRestart {
+impl RestartArgs {
     fn options(self) -> restart::Options {
         let Self { cluster, members, role, any, scheduled, pg_version, pending, timeout, force, .. } = self;
         restart::Options { target: cluster.target(), members, role, any, scheduled, pg_version, pending, timeout, force: force.force }
     }
 }
 
-impl TypedPause {
+impl PauseArgs {
     fn options(self, pause: bool) -> pause::Options {
         pause::Options { target: self.cluster.target_in_configured_group(), pause, wait: self.wait }
     }
 }
 
-impl TypedQuery {
+impl QueryArgs {
     fn options(self) -> query::Options {
         query::Options {
             target: self.cluster.target(),
@@ -242,14 +242,14 @@ impl TypedQuery {
             dbname: self.dbname.filter(|name| !name.is_empty()),
             password: self.password,
             // Any format name is accepted; an unknown one prints nothing.
-            format: TypedFormat::from_str(&self.format, false).ok().map(Format::from),
+            format: FormatArg::from_str(&self.format, false).ok().map(Format::from),
             delimiter: self.delimiter,
             every: self.watch.interval(),
         }
     }
 }
 
-impl TypedEditConfig {
+impl EditConfigArgs {
     fn options(self) -> edit_config::Options {
         edit_config::Options {
             target: self.cluster.target_in_configured_group(),
@@ -268,7 +268,7 @@ impl TypedEditConfig {
     }
 }
 
-impl TypedFlush {
+impl FlushArgs {
     fn options(self, program: &str) -> Result<flush::Options, Failure> {
         let mut members = self.members_and_target;
         let last_argument = members.pop().unwrap_or_default();

@@ -41,7 +41,7 @@ impl SettingsSource for CachedSettings {
 /// Returns a cluster whose leader `a` has lost its agent, and a new agent for `a` that cannot reach the store.
 async fn abandoned(overrides: Value) -> (Cluster, Agent) {
     let cluster = Cluster::new();
-    let [a, _b, _c] = cluster.of_three().await;
+    let [a, _b, _c] = cluster.three_nodes().await;
     a.task.abort();
     let mut dynamic = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10}).as_object().cloned().unwrap_or_default();
     dynamic.extend(overrides.as_object().cloned().unwrap_or_default());
@@ -71,7 +71,7 @@ async fn primary_with_unknown_lease_stops_after_store_timeout() {
 async fn primary_runs_until_previous_agents_lease_ends() {
     let (cluster, mut agent) = abandoned(json!({})).await;
     let until = cluster.clock.now() + SECOND * 20;
-    *agent.guard.left.lock().expect("the mutex is not poisoned") = Some(until);
+    *agent.guard.previous_deadline.lock().expect("the mutex is not poisoned") = Some(until);
     drop(tokio::spawn(async move { agent.engine.start().await }));
     tokio::time::sleep(SECOND * 19).await;
     assert!(is_writable(&cluster));
@@ -105,7 +105,7 @@ async fn primary_keeps_running_in_maintenance_mode() {
 #[tokio::test(start_paused = true)]
 async fn primary_that_never_joined_cluster_keeps_running() {
     let cluster = Cluster::new();
-    cluster.world.change("a", |server| (server.data, server.running, server.primary, server.timeline) = (true, true, true, 1));
+    cluster.world.change("a", |server| (server.has_data, server.running, server.primary, server.timeline) = (true, true, true, 1));
     let mut agent = cluster.agent(settings("a"), "a");
     agent.plan.set_connection(Connection::Silent);
     drop(tokio::spawn(async move { agent.engine.start().await }));
@@ -116,7 +116,7 @@ async fn primary_that_never_joined_cluster_keeps_running() {
 #[tokio::test(start_paused = true)]
 async fn duplicate_agent_leaves_primary_running() {
     let (cluster, mut agent) = abandoned(json!({})).await;
-    cluster.world.change("a", |server| server.has_namesake = true);
+    cluster.world.change("a", |server| server.has_duplicate_agent = true);
     drop(tokio::spawn(async move { agent.engine.start().await }));
     tokio::time::sleep(SECOND * 120).await;
     assert!(is_writable(&cluster));

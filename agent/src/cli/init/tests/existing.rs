@@ -109,10 +109,10 @@ async fn replaced_hosts_disappear_from_generated_files() {
     deploy(out.path());
     init(out.path(), "main").await.unwrap();
     let partners = ["192.0.2.5:2222", "192.0.2.4:2222", "192.0.2.6:2222"];
-    for file in ["n4/patroni.yml", "n2/patroni.yml", "w/witness.yml", "r/router.yml", CONTROL_TOOL] {
+    for file in ["n4/patroni.yml", "n2/patroni.yml", "w/witness.yml", "r/router.yml", CTL_CONFIG] {
         assert_eq!(load(out.path().join(file))["raft"]["partner_addrs"], json!(partners), "{file}");
     }
-    let names = load(out.path().join(CONTROL_TOOL))["quorate"]["raft_names"].take();
+    let names = load(out.path().join(CTL_CONFIG))["quorate"]["raft_names"].take();
     assert_eq!(names, json!({"n2": partners[0], "n4": partners[1], "w": partners[2]}));
     assert!(fs::read_to_string(out.path().join(PROMETHEUS)).unwrap().contains(r#"targets: ["192.0.2.5:8008", "192.0.2.4:8008"]"#));
     assert!(fs::read_to_string(out.path().join("n2.removed/patroni.yml")).unwrap().contains("192.0.2.2:8008"));
@@ -165,7 +165,7 @@ async fn edits_survive_membership_change() {
     let out = cluster_with_a_router().await;
     let file = |name: &str| out.path().join(name);
     edit(file("n2/patroni.yml"), |text| text + "tags: {nosync: true}\n");
-    edit(file(CONTROL_TOOL), |text| format!("\u{feff}{}log: {{level: DEBUG}}", text.replace('\n', "\r\n")));
+    edit(file(CTL_CONFIG), |text| format!("\u{feff}{}log: {{level: DEBUG}}", text.replace('\n', "\r\n")));
     edit(file("r/router.yml"), |text| text.replace("partner_addrs: [", "partner_addrs:\n    ["));
     fs::set_permissions(file(PROMETHEUS), fs::Permissions::from_mode(0o644)).unwrap();
     fs::remove_dir_all(file("n3")).unwrap();
@@ -175,7 +175,7 @@ async fn edits_survive_membership_change() {
         assert_eq!(load(file(name))["raft"]["partner_addrs"], json!(["192.0.2.2:2222", "192.0.2.3:2222", "192.0.2.4:2222"]), "{name}");
     }
     assert!(load(file("n2/patroni.yml"))["tags"]["nosync"] == true && printed.contains("settings/n2/patroni.yml"), "{printed}");
-    assert_eq!(load(file(CONTROL_TOOL))["log"]["level"], "DEBUG");
+    assert_eq!(load(file(CTL_CONFIG))["log"]["level"], "DEBUG");
     assert_eq!(file(PROMETHEUS).metadata().unwrap().permissions().mode() & 0o777, 0o644);
 
     edit(file(PROMETHEUS), |text| text + "# mine\n");
@@ -189,13 +189,13 @@ async fn directory_in_the_released_format_is_migrated() {
     downgrade(out.path(), RECORD_OF_FORMAT_1);
     // That release did not add later members to this file.
     let custom_login = "postgresql: {authentication: {superuser: {username: me}}}\n";
-    fs::write(out.path().join(CONTROL_TOOL), CONTROL_TOOL_OF_FORMAT_1.replace(", '192.0.2.3:2222'", "") + custom_login).unwrap();
+    fs::write(out.path().join(CTL_CONFIG), CONTROL_TOOL_OF_FORMAT_1.replace(", '192.0.2.3:2222'", "") + custom_login).unwrap();
 
     init(out.path(), "main --renew").await.unwrap();
     let cluster = Cluster::parse(&fs::read_to_string(out.path().join(RECORD)).unwrap()).unwrap();
     assert_eq!((cluster.format, cluster.ttl, cluster.members.len(), cluster.pending.is_creation), (3, None, 3, false));
-    assert_eq!(fs::read_to_string(out.path().join(CONTROL_TOOL)).unwrap(), render::control_tool(&cluster));
-    assert_eq!(load(out.path().join(CONTROL_TOOL))["postgresql"]["authentication"]["superuser"]["username"], "me");
+    assert_eq!(fs::read_to_string(out.path().join(CTL_CONFIG)).unwrap(), render::ctl_config(&cluster));
+    assert_eq!(load(out.path().join(CTL_CONFIG))["postgresql"]["authentication"]["superuser"]["username"], "me");
     assert!(out.path().join(PROMETHEUS).exists());
     assert!(Cluster::parse(&RECORD_OF_FORMAT_1.replace(r#""format": 1"#, r#""format": 4"#)).is_err());
 }
