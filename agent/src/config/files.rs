@@ -52,7 +52,7 @@ const REPOSITORY_PATHS: [&str; 3] = ["ca_file", "config_file", "include_path"];
 /// The placeholder in a command that expands to the directory of the file that sets the command.
 pub(crate) const HERE_PLACEHOLDER: &str = "{here}";
 
-/// The commands that may contain [`HERE`]. PostgreSQL expands percent signs in those under `postgresql`.
+/// The commands that may contain [`HERE_PLACEHOLDER`]. PostgreSQL expands percent signs in those under `postgresql`.
 const COMMANDS: [&str; 7] = [
     "postgresql.parameters.archive_command",
     "postgresql.recovery_conf.restore_command",

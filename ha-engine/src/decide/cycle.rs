@@ -255,7 +255,7 @@ impl<'a> Cycle<'a> {
         line
     }
 
-    /// Like [`noted`](Self::noted), but also logs the line as a warning.
+    /// Like [`note_status`](Self::note_status), but also logs the line as a warning.
     pub(super) fn warn_status(&mut self, rule: Rule, line: impl Into<String>) -> String {
         let line = self.note_status(rule, line);
         self.warn(line.clone());

@@ -87,7 +87,7 @@ pub(super) struct Facts<'a> {
     pub(super) view: &'a ClusterView,
     pub(super) record: &'a Record,
     pub(super) ledger: &'a Ledger,
-    /// The state of the data directory. Set only while it [may not reflect the last cutover](must_settle).
+    /// The state of the data directory. Set only while it [may not reflect the last cutover](must_apply_cutover).
     pub(super) data: Option<Data>,
     /// The steps that this process has tried for the current operation. `failure` is the error of the last one.
     pub(super) attempted: &'a [Attempt],

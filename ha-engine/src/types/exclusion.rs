@@ -7,7 +7,7 @@
 //!
 //! ```text
 //!            answer ── refused while a claim stands ──► promise, for ttl
-//!             begin ── refused while a promise holds ─► request under way ── settle ─► ours until … / not ours / unknown
+//!             begin ── refused while a promise holds ─► request in flight ── settle ─► ours until … / not ours / unknown
 //!               see ── what a view shows ends a claim, or begins one
 //! ```
 //!

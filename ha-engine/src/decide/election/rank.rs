@@ -11,7 +11,7 @@ use super::lineage::History;
 pub(crate) struct Rank {
     /// A timeline that the store does not show may have the commits of a later leader.
     unpublished_timeline: Option<Timeline>,
-    /// See [`Node::counted`].
+    /// See [`Node::shared_position`].
     shared_position: Option<Lsn>,
     /// A fork loses to a standby that has as much of the leader's WAL.
     is_shared: bool,

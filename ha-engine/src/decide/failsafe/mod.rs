@@ -112,7 +112,7 @@ fn may_rely_on_promise(c: &Cycle<'_>, name: &MemberName, except: Option<&MemberN
     if except == Some(name) {
         return false;
     }
-    // A member that has stopped since this agent started would need a new promise.
+    // A member that this agent has seen stopped would need a new promise.
     !c.state.cluster.stopped_members.contains(name)
 }
 

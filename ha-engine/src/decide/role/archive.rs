@@ -32,7 +32,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
     let is_primary = c.is_primary();
     match &c.input.archive_report {
         Some(Some(report)) => apply_report(c, report),
-        // The server does not archive.
+        // `archive_mode` is not `on`, so the archive needs no maintenance.
         Some(None) => c.state.archive = Archive { off_for: c.state.archive.requested_for, ..Archive::default() },
         None => {}
     }

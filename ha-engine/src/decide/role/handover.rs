@@ -340,7 +340,7 @@ fn is_demotion_blocked(c: &Cycle<'_>) -> bool {
             let timeout = longest_start_timeout(c.cfg).max(c.cfg.ttl);
             return now >= task.since + timeout && stalled_for >= GRACE_PERIOD;
         }
-        // Any other shutdown may continue until it counts as hung.
+        // Any other shutdown may continue until it has done no work for `hang_timeout`.
         let is_stopping_for_restart = task.kind == TaskKind::Restart && health.stage() != Some(Stage::Starting);
         if is_demoting || is_stopping_for_restart {
             return stalled_for >= c.cfg.health().hang_timeout;

@@ -161,7 +161,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     if let Some(line) = prepare_synchronous_replication(c)? {
         return Ok(line);
     }
-    // The other nodes must be able to infer the ID of the new timeline.
+    // Reserve the ID of the new timeline if the other nodes could not infer it.
     c.state.timelines.own = c.own_timeline()?;
     let history::Skip::Upto(taken) = history::reserve(c) else {
         let line = "postponing promotion until the store shows the timeline number that it reserves";

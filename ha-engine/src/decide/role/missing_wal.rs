@@ -106,7 +106,7 @@ pub(super) fn decide(c: &mut Cycle<'_>, plan: &FollowPlan) -> Option<String> {
     if !is_loss_permanent(c) {
         return None;
     }
-    // The agent deletes no data in maintenance mode, or without a running leader to clone.
+    // Missing WAL causes no reinitialization in maintenance mode, or without a running leader to clone.
     if c.paused() || !has_running_leader(c) {
         return None;
     }

@@ -93,7 +93,8 @@ fn after_lost_election(c: &mut Cycle<'_>) -> Outcome {
     replica::follow(c, demoted, following, true)
 }
 
-/// Whether another node is expected to take the lock: a request names a candidate, or an automatic failover cannot choose this node.
+/// Whether another node is expected to take the lock: a request names a candidate, or this node has `nofailover` outside maintenance
+/// mode.
 fn expects_another_leader(c: &Cycle<'_>) -> bool {
     if c.failover().is_some_and(|key| key.request.candidate.is_some()) {
         return true;
@@ -135,7 +136,7 @@ struct Premises {
     timeline: Option<Timeline>,
     /// Whether this node is more than `maximum_lag_on_failover` behind the position in `/status`.
     lags: bool,
-    /// Whether `/failsafe` excludes this node.
+    /// Whether failsafe mode may be in use and `/failsafe` excludes this node.
     outside_failsafe: bool,
 }
 

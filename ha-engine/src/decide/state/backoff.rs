@@ -44,7 +44,7 @@ impl Backoff {
         self.after_attempt_capped(now, Duration::MAX)
     }
 
-    /// Like `done`, but limits the delay to `max_delay`.
+    /// Like `after_attempt`, but limits the delay to `max_delay`.
     pub(crate) fn after_attempt_capped(self, now: Moment, max_delay: Duration) -> Self {
         Self { due: now + self.delay, delay: self.delay.saturating_mul(2).min(max_delay) }
     }

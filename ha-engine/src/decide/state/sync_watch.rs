@@ -38,7 +38,7 @@ pub struct SyncWatch {
     pub(crate) awaited: Names,
     /// The members that may become synchronous standbys.
     pub(crate) eligible: Names,
-    /// The members in `able` that were streaming at the time of the decision.
+    /// The members in `eligible` that were streaming at the time of the decision.
     pub(crate) streaming: Names,
     /// The disconnected standbys that commits wait for, each with the time when it was first missing.
     pub(crate) disconnected_since: BTreeMap<String, Moment>,

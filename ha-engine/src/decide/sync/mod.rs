@@ -4,9 +4,9 @@
 //! one at a time, in an order that leaves every possible winner with all acknowledged commits, even if the agent dies between two steps:
 //!
 //! ```text
-//!   sample ─► proven ─► eligible ─► on_mode | quorum ─► one move ─► sample …
+//!   sample ─► proven ─► eligible ─► on_mode | quorum ─► one step ─► sample …
 //!     ▲                                                   │
-//!     └─────────── watch: polls between the cycles ◄──────┘ until nothing is left to do, or a proof is awaited
+//!     └─────────── watch: polls between the cycles ◄──────┘ until the goal is reached, or a proof is pending
 //! ```
 //!
 //! # Why no commit is lost

@@ -79,7 +79,7 @@ struct WatchedSender {
     is_terminated: bool,
 }
 
-/// Terminates the WAL senders that [must end](must_end). Runs until it is dropped.
+/// Terminates the WAL senders that [must be terminated](must_terminate). Runs until it is dropped.
 pub(super) async fn end_blocking_senders(
     consumers: Consumers,
     policy: Policy,

@@ -157,7 +157,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// [`SqlError::Connect`] or [`SqlError::Late`].
+    /// [`SqlError::Connect`] or [`SqlError::TimedOut`].
     pub(crate) async fn open(target: &Target, application_name: &str, options: &str, deadline: Deadline) -> Result<Self, SqlError> {
         let failed = |reason: String, code| SqlError::Connect { target: target.to_string(), reason, code };
         let candidates = deadline.bound("keys and passwords", target.candidates()).await.map_err(|_| SqlError::TimedOut)?;

@@ -50,7 +50,7 @@ impl LocalPostgres {
         LibpqConnection { connstring: conninfo.without("password").without("sslpassword").format(version), environment }
     }
 
-    /// Like `hand_over`, for a superuser connection to the local server.
+    /// Like `libpq_connection`, for a superuser connection to the local server.
     pub(crate) async fn superuser_libpq_connection(&self) -> LibpqConnection {
         let settings = self.settings();
         let addresses = self.cached().addresses.clone();

@@ -176,7 +176,7 @@ pub(crate) fn bytes_written_by_descendants(pid: i32) -> u64 {
     writes.filter_map(|(_, count)| count.trim().parse().ok()).fold(0, u64::wrapping_add)
 }
 
-/// Returns [`bytes_moved`] for `pid` and each of its descendants.
+/// Returns [`io_bytes`] for `pid` and each of its descendants.
 pub(crate) fn io_bytes_of_tree(pid: i32) -> Option<Vec<(i32, u64)>> {
     let of = |pid: i32| Some((pid, io_bytes(pid)?));
     let own = of(pid)?;
