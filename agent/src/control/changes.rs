@@ -154,7 +154,7 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
     // The reason to report for the next leader change, according to the last read.
     let mut expected = Reason::Unknown;
     loop {
-        let loaded = cluster.view().await;
+        let loaded = pacer.load().await;
         match existing(cluster, &loaded) {
             Ok(view) => {
                 let topology = Topology::of(view);

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::error::Error;
 use super::session::Cluster;
 
 /// The interval between two reads while the watch may miss a change.
@@ -19,8 +20,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum pause between two reads, so that a large cluster's updates cause few reads.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// Every key that a topology depends on.
-const TOPOLOGY: Interest = Interest { status: true, sync: true, members: MemberInterest::Any };
 
 pub(super) struct Pacer<'a> {
     cluster: &'a Cluster,
@@ -41,6 +40,17 @@ impl<'a> Pacer<'a> {
         }
     }
 
+    /// Loads the view, and passes it to the client's other streams.
+    pub(super) async fn load(&mut self) -> Result<ClusterView, Error> {
+        self.other_loads.mark_unchanged();
+        let view = self.cluster.view_unpublished(self.cluster.deadline()).await?;
+        // A concurrent load may have returned a newer view. It must stay, so that it ends the next wait.
+        if !self.other_loads.has_changed().unwrap_or(false) {
+            self.cluster.last_view.send_replace(view.clone());
+        }
+        Ok(view)
+    }
+
     /// Records that the topology has changed.
     pub(super) fn note_change(&mut self) {
         self.active_until = Deadline::after(IDLE_INTERVAL);
@@ -48,7 +58,10 @@ impl<'a> Pacer<'a> {
 
     /// Waits until the store may differ from `view`, which is `None` after a failed read.
     pub(super) async fn wait(&mut self, view: Option<&ClusterView>) -> Result<(), EngineGone> {
-        let limit = if view.is_none_or(|view| self.must_poll(view)) { POLL_INTERVAL } else { IDLE_INTERVAL };
+        let polls = view.is_none_or(|view| self.must_poll(view));
+        let limit = if polls { POLL_INTERVAL } else { IDLE_INTERVAL };
+        // Some stores lengthen a wait for `status`, and a poll finds its changes anyway.
+        let interest = Interest { status: !polls, sync: true, members: MemberInterest::Any };
         match (&mut self.snapshots, view) {
             (Some(snapshots), _) => {
                 if let Ok(Err(_)) = timeout(limit, snapshots.changed()).await {
@@ -57,7 +70,7 @@ impl<'a> Pacer<'a> {
             }
             (None, None) => sleep(limit).await,
             (None, Some(view)) => tokio::select! {
-                _ = self.cluster.dcs.wait(TOPOLOGY, limit) => {}
+                _ = self.cluster.dcs.wait(interest, limit) => {}
                 _ = self.other_loads.wait_for(|other| other != view) => {}
             },
         }
@@ -75,6 +88,14 @@ impl<'a> Pacer<'a> {
             // An engine does not wake up for every change of a member key or of `sync`.
             return !self.active_until.has_passed();
         }
-        self.cluster.dcs.key_value_store().is_some_and(|store| store.capabilities().watch != WatchScope::Prefix)
+        !self.watches_every_key()
+    }
+
+    /// Whether the store is known to report every change. `Dcs::wait` does not require that for member keys.
+    fn watches_every_key(&self) -> bool {
+        match self.cluster.dcs.key_value_store() {
+            Some(store) => store.capabilities().watch == WatchScope::Prefix,
+            None => self.cluster.dcs.store_name() == "kubernetes",
+        }
     }
 }

@@ -88,15 +88,20 @@ impl Cluster {
     }
 
     pub(crate) async fn view_by(&self, deadline: Deadline) -> Result<ClusterView, Error> {
-        let view = match &self.engine {
-            Some(engine) => engine.load_view(deadline).await,
-            None => self.dcs.load(deadline).await,
-        };
-        let view = view.map_err(|error| self.store_error(&error))?;
+        let view = self.view_unpublished(deadline).await?;
         if self.last_view.receiver_count() > 0 {
             self.last_view.send_replace(view.clone());
         }
         Ok(view)
+    }
+
+    /// Loads the view without passing it to the streams.
+    pub(super) async fn view_unpublished(&self, deadline: Deadline) -> Result<ClusterView, Error> {
+        let view = match &self.engine {
+            Some(engine) => engine.load_view(deadline).await,
+            None => self.dcs.load(deadline).await,
+        };
+        view.map_err(|error| self.store_error(&error))
     }
 
     /// Wakes the engine after a write, because its watch does not report the writes of its own client.

@@ -183,6 +183,18 @@ async fn unordered_revisions_are_not_a_rollback() {
     }
 }
 
+/// Transaction IDs are assigned before the commit, so a key can get a lower one than a read has already shown.
+#[tokio::test(start_paused = true)]
+async fn late_commit_with_lower_revision_is_not_a_rollback() {
+    let server = server();
+    let convert_revision = |entry: &Entry| if entry.value == b"99" { Revision::from(1000_u64) } else { entry.revision.clone() };
+    let dcs = member(&server, &Arc::new(Backend { convert_revision, ..Backend::new(&server) }), "demo");
+    for value in [1, 2, 99, 3] {
+        put(&server, "initialize", value).await;
+        assert_eq!(load(&dcs).await, 0, "after value {value}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn decreased_cursor_is_counted_with_opaque_revisions() {
     let server = server();

@@ -19,7 +19,12 @@ pub fn objection(view: &ClusterView, cfg: &GlobalConfig, scope: &str, report: &P
         status.in_recovery = true;
     }
     let node = Election::new(view, cfg, scope).node(&report);
-    let concerns_wal = |reason: &Reason| matches!(reason, Reason::Forked | Reason::NoPosition);
+    let concerns_wal = |reason: &Reason| match reason {
+        Reason::Forked | Reason::NoPosition => true,
+        // An agent that sends no `Standing` reports `nofailover` on a stray timeline, so that Patroni does not defer to its position.
+        Reason::Withdrawn => report.standing.fork.is_some(),
+        _ => false,
+    };
     Some(match node.objections.into_iter().find(|reason| !concerns_wal(reason))? {
         Reason::Unreachable => "is not reachable, or its server is not running",
         Reason::NoFailover => "is tagged nofailover",
@@ -98,6 +103,7 @@ mod tests {
             (PeerStatus { in_recovery: false, ..healthy.clone() }, None, None),
             (PeerStatus { position: Lsn::ZERO, ..healthy.clone() }, None, None),
             (tagged(json!({"nofailover": true, "stray_timeline": true})), barred(Reason::Forked), None),
+            (tagged(json!({"nofailover": true, "stray_timeline": true})), None, None),
             (tagged(json!({"nofailover": true})), None, WITHDRAWN),
             (healthy.clone(), barred(Reason::PromotionFailed), WITHDRAWN),
             (healthy.clone(), barred(Reason::NoFailover), Some("is tagged nofailover")),

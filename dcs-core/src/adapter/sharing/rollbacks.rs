@@ -127,7 +127,9 @@ impl DefaultDetector {
         }
         revisions(&snapshot.entries).find_map(|(key, now)| {
             let before = baseline.revision_of(key)?;
-            (now < before).then(|| format!("{key} went back from revision {before} to {now}"))
+            // A write can commit after one with a higher revision, but not at a position that an earlier read has covered.
+            let is_from_the_past = now < before && now <= baseline.position();
+            is_from_the_past.then(|| format!("{key} went back from revision {before} to {now}"))
         })
     }
 }
