@@ -104,8 +104,7 @@ pub enum InitializeWrite {
 /// Fencing tokens need `announce`, `update_announcement` and `announcement`. Sites need `set_site`, `sites` and `set_failover_to_site`.
 /// Upgrades and restores need `load_with_operation` and `set_operation`.
 ///
-/// A wrapper must forward every provided method. The conformance suite catches a missing one, except `alarms`, `hosts` and
-/// `key_value_store`; `rollbacks` needs a harness that can restore the store.
+/// A wrapper must forward every provided method. The conformance suite catches a missing one, except `alarms` and `hosts`.
 #[async_trait]
 pub trait Dcs: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`.
@@ -130,7 +129,8 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     async fn attempt_to_acquire_leader(&self, deadline: Deadline) -> Result<Acquisition, Error>;
 
     /// Renews the lock and proves that the *key* has our name, not only that the handle is alive. A lock of an earlier process with our
-    /// name is rebound to our handle. A missing key is recreated. Another member's key is left untouched and yields [`Renewal::Lost`].
+    /// name is rebound to our handle. A missing key is recreated, except on Kubernetes. Another member's key is left untouched and yields
+    /// [`Renewal::Lost`].
     ///
     /// `seen` is the leader key from the view that the current cycle loaded.
     ///

@@ -495,7 +495,7 @@ pub trait LeaseGuard: Send + Sync + fmt::Debug {
     }
 }
 
-/// Disables the lease guard. Nothing stops the server if this process is frozen or killed.
+/// Disables the lease guard. Only a watchdog device then stops the server if this process is frozen or killed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoLeaseGuard;
 

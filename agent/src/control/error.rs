@@ -57,7 +57,7 @@ pub enum ErrorKind {
     ConditionsNotMet,
     /// Refused: the configuration has changed concurrently.
     Conflict,
-    /// Refused: the request, or the configuration that it would apply, is invalid.
+    /// Refused: the request, or the configuration that it would apply, is invalid. A reload still applies the usable settings.
     Invalid,
     /// Refused: the agent does not accept the credentials, the certificate or the address of the client.
     Unauthorized,

@@ -54,7 +54,8 @@ impl Need {
     }
 }
 
-/// A part of [`Dcs`] that a backend can omit and still compile. The [adapter](crate::adapter) implements all of them.
+/// A part of [`Dcs`] that a backend can omit and still compile. The [adapter](crate::adapter) implements them for any [`KeyValueStore`],
+/// with the limit that [`Feature::MaskedRollbacks`] states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Feature {
@@ -95,7 +96,8 @@ impl fmt::Display for NotOffered {
 
 impl std::error::Error for NotOffered {}
 
-/// The permitted differences between stores.
+/// The permitted differences between stores. The default describes a store like etcd: it has handles, unique revisions and a watch of every
+/// key, recreates a deleted lock, expires keys within two seconds and accepts values of 1 MiB.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
     /// The maximum time that an abandoned key may outlive its ttl.
@@ -155,7 +157,7 @@ pub trait Harness: Send + Sync {
     /// How the store differs from other stores.
     fn profile(&self) -> Profile;
 
-    /// A short reason why `need` is not available; `None` if it is.
+    /// A short reason why `need` is not available; `None` if it is. Needs that follow from the [`Profile`] can be left out.
     fn lacks(&self, need: Need) -> Option<String>;
 
     /// Why the stages cannot [back up](Stage::back_up), [restore](Stage::restore) and [wipe](Stage::wipe) the store; `None` if they can.

@@ -49,7 +49,7 @@ pub trait InProcess: Send + Sync + 'static {
         false
     }
 
-    /// Whether the three methods below are implemented. Return `false` to skip the trials that restore or wipe the store.
+    /// Whether the three methods below are implemented, which is the default. Return `false` to skip the rollback trials.
     fn can_roll_back() -> bool
     where
         Self: Sized,
@@ -86,6 +86,8 @@ pub trait InProcess: Send + Sync + 'static {
 }
 
 /// The harness for an [`InProcess`] store. `found` creates an empty store that runs on the given clock.
+///
+/// It skips the trials that need three servers or a silent watch.
 #[derive(Clone, Copy, Debug)]
 pub struct InVirtualTime<F> {
     /// As in [`Harness::store_name`].

@@ -18,9 +18,9 @@
 //! | `s…` | several elections on one client |
 //! | `p…` | that no [`Feature`] is lost to the default of a provided method, as in an incomplete wrapper |
 //!
-//! A trial is skipped only if the harness declares what it or the store lacks, in its [`Profile`] or a `lacks…` method. The trial is then
-//! listed as ignored, with the reason. Without a declaration it fails. No trial covers Citus groups, credentials, TLS or running alongside
-//! Patroni.
+//! A trial is skipped only if the harness declares what it or the store lacks, in its [`Profile`], a `lacks…` method or
+//! [`InProcess::can_roll_back`]. The trial is then listed as ignored, with the reason. Without a declaration it fails. No trial covers
+//! Citus groups, credentials, TLS or running alongside Patroni.
 
 mod cases;
 mod client;
