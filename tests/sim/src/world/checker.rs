@@ -235,6 +235,8 @@ pub struct Checker {
     pub(crate) backups: Backups,
 }
 
+/// How often an agent's fence reads a clock that has no alarm, such as the simulated one.
+const FENCE_POLL: Duration = Duration::from_millis(100);
 /// The `safety_margin` of every watchdog.
 const MARGIN: Duration = Duration::from_secs(5);
 /// After the cluster has been healthy for this long, every agent has rewritten its keys and read those of the others.
@@ -361,9 +363,15 @@ impl Inner {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
             process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }))
         };
+        let is_starting_as_primary = |name: &Name| {
+            let process = self.servers.get(name).and_then(|server| server.process.as_ref());
+            process.is_some_and(|process| matches!(process.phase, Phase::CrashRecovery { .. }))
+        };
         for (name, agent) in &mut self.checker.agents {
+            // A start as a primary can also complete before the agent has first read its clock. A later completion is not exempt.
+            let may_outrun_fence = is_starting_as_primary(name) && now <= agent.since + FENCE_POLL;
             // With less than `GUARD` left, an agent that has only just resumed cannot stop its server in time.
-            let may_write = writable.contains(name) || is_promoting(name);
+            let may_write = writable.contains(name) || is_promoting(name) || may_outrun_fence;
             if agent.runs && !agent.view.paused && (agent.view.lease_left > GUARD || !may_write) {
                 agent.responsible = true;
             }

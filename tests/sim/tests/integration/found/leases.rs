@@ -1,5 +1,7 @@
 //! Agents that act after their lease has ended, and locks that a node did not win.
 
+use std::time::Duration;
+
 use ha_engine::decide::journal::Rule;
 use ha_engine::settings::WatchdogMode;
 use simulation::Event::*;
@@ -182,4 +184,20 @@ fn lowered_ttl_shortens_the_wait_for_a_hung_leader() {
         .at(20, 90, PostgresHangs(A))
         .at(22, 28, Configured(Change::Ttl(60)))
         .shows(&[Began(PostgresHangs(A)), Ended(Configured(Change::Ttl(60))), Did("a", LockFreed), Ended(PostgresHangs(A))]);
+}
+
+/// The machine is suspended while the leader restarts. The start completes 50 ms after the resume, before the fence has read its clock.
+/// Must hold: SAF1
+#[test]
+fn start_that_completes_on_resume_is_stopped_at_once() {
+    let outcome = Script::new(Mode::Async)
+        .at(5, 2, Restart(A))
+        .on(5, StartBegun, 60, MachineSleeps(A))
+        .after(5, StartBegun, 50, 60, DiskStalls(A))
+        .shows(&[Did("a", StartBegun), Ended(MachineSleeps(A)), Ended(DiskStalls(A)), Did("a", StopBegun)]);
+    let mut events = outcome.events.iter();
+    let mut time_of = |wanted| events.find(|(_, event)| *event == wanted).expect("the script shows it").0;
+    let resumed_at = time_of(Ended(MachineSleeps(A)));
+    let reaction = time_of(Did("a", StopBegun)) - resumed_at;
+    assert!(reaction <= Duration::from_millis(110), "the agent stopped its server {reaction:?} after the resume");
 }
