@@ -25,6 +25,11 @@ const DAMAGE_EXIT_CODES: [i32; 4] = [26, 29, 55, 95];
 const FAILED_READ: i32 = 42;
 const OUTAGE_KEYWORDS: [&str; 4] = ["timeout", "HTTP", "TLS", "unable to read"];
 
+/// pgBackRest's exit status if its asynchronous worker has not delivered a file within `archive-timeout`.
+const WORKER_TIMED_OUT: i32 = 82;
+/// How many seconds a recovery waits for that worker before it fetches the file directly.
+const WORKER_TIMEOUT: u32 = 15;
+
 /// The maximum number of timeline IDs to skip. An ID beyond this distance does not belong to this cluster.
 const MAX_SKIPPED_TIMELINES: u32 = 10_000;
 
@@ -82,9 +87,9 @@ impl Recovery<'_> {
 
     /// Returns the private server's `restore_command`. An outage of the repository must not be mistaken for the end of the archive.
     pub(super) fn fetch_command(&self, choice: &Choice) -> String {
-        let command = choice.tool.command(self.private_options().into_iter().chain(["--archive-async".to_owned()]));
+        let command = choice.tool.command(self.private_options());
         let words = Vec::from_iter([&command.program].into_iter().chain(&command.arguments).map(|word| quote(word).replace('%', "%%")));
-        let mut script = format!("{} archive-get %f \"%p\" && exit 0; status=$?; ", words.join(" "));
+        let mut script = archive_get(&words.join(" "));
         if self.purpose == Purpose::Restore {
             // Fall back to the primary's `pg_wal` for WAL that is not archived yet.
             let live = quote(&path_text(&self.places.data)).replace('%', "%%");
@@ -186,9 +191,29 @@ fn reuse_earlier_files(places: &Places, tablespaces: &[std::path::PathBuf]) -> R
     Ok(may_reuse)
 }
 
+/// Returns shell commands that fetch a WAL file with `pgbackrest` and exit, or leave the exit status of a failure in `$status`.
+///
+/// The asynchronous worker fetches ahead. At a timeline switch it can lose a race for its lock, and then never delivers the file. A direct
+/// fetch keeps the recovery from starting over.
+fn archive_get(pgbackrest: &str) -> String {
+    let fetch = |options: &str| format!("{pgbackrest} {options} archive-get %f \"%p\" && exit 0; status=$?;");
+    let asynchronous = fetch(&format!("--archive-async --archive-timeout={WORKER_TIMEOUT}"));
+    format!("{asynchronous} if [ $status = {WORKER_TIMED_OUT} ]; then {} fi; ", fetch("--no-archive-async"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_worker_timeout_causes_a_direct_fetch() {
+        for (asynchronous, direct, expected) in [(0, 49, 0), (1, 0, 1), (49, 0, 49), (82, 0, 0), (82, 1, 1), (82, 49, 49)] {
+            let fake = format!("fake() {{ [ $1 = --archive-async ] && return {asynchronous}; return {direct}; }}");
+            let script = format!("{fake}; {} exit $status", archive_get("fake"));
+            let status = std::process::Command::new("sh").args(["-c", &script]).status().unwrap();
+            assert_eq!(status.code(), Some(expected), "{script}");
+        }
+    }
 
     #[test]
     fn stalled_download_is_not_damage() {
