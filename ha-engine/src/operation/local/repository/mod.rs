@@ -51,6 +51,8 @@ pub(in crate::operation) struct PgBackRest {
     pub(in crate::operation) repository: Repository,
     arguments: Vec<String>,
     cache: Arc<Mutex<Cache>>,
+    /// Held while `last_times` uses its file. The reading task and the backup task call it concurrently.
+    times_file_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl PgBackRest {
@@ -60,7 +62,7 @@ impl PgBackRest {
         let text = repository.configuration(server);
         let home = Repository::home(server.data_dir);
         blocking(move || config_file::write(&file, &text, &home)).await?;
-        Ok(Self { repository: repository.clone(), arguments, cache: Arc::default() })
+        Ok(Self { repository: repository.clone(), arguments, cache: Arc::default(), times_file_lock: Arc::default() })
     }
 
     /// Returns the command line with these `args` after the stanza's options.
@@ -150,6 +152,7 @@ impl PgBackRest {
     /// Returns the times in the newest of the archived `segments` for which `is_enough` holds. `segments` is ordered newest first, and
     /// belongs to the system in `data`.
     pub(in crate::operation) async fn last_times(&self, segments: &[String], data: &Path, is_enough: fn(&Times) -> bool) -> Result<Times> {
+        let _exclusive = self.times_file_lock.lock().await;
         let file = data.join("pg_wal/RECOVERYXLOG.times");
         let (path, destination) = (format!("--pg1-path={}", data.display()), file.display().to_string());
         for name in segments {
