@@ -74,6 +74,7 @@ test-scenarios:
 	-@scripts/install-deps browser
 	-@scripts/install-deps drivers
 	-@scripts/install-servers openapi-tools
+	-@scripts/install-servers pgbackrest
 	-@scripts/install-servers pgbouncer-newest
 	-@scripts/install-servers seaweedfs
 	scripts/run-tests scenarios pgbouncer-newest

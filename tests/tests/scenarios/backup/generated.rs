@@ -147,10 +147,12 @@ async fn run_backup_lifecycle(shell: &Shell, repository: &str) -> Result<()> {
     let recover = format!("quorate init main {NODES} --from-backup {repository} --backup-repo {repository} --out out");
     shell.refused(&recover, "--reuse-repo").await?;
     shell.run(&format!("{recover} --reuse-repo; start_all")).await?;
+    shell.until("finding transaction.prepared | grep open").await?;
+    shell.expect("SELECT count(*), sum(n), (SELECT gid FROM pg_prepared_xacts) FROM t", "5000|12502500|open").await?;
+    shell.run("sql \"ROLLBACK PREPARED 'open'\"").await?;
     shell.until("whole 2; last_backup reason | grep first").await?;
     let wasted_clones = shell.run("grep 'promoted during online backup' n?.log || true").await?;
     ensure!(wasted_clones.is_empty(), "{wasted_clones}");
-    shell.expect("SELECT count(*), sum(n), (SELECT gid FROM pg_prepared_xacts) FROM t", "5000|12502500|open").await?;
     shell.run("ctl show-config | diff - before.yml; sql 'SHOW work_mem' | grep 7MB; ctl restore main --rehearse").await.map(drop)
 }
 

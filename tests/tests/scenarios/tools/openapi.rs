@@ -14,6 +14,7 @@ use tests::process::{Account, Program};
 use tests::{Cluster, Node, StoreKind};
 
 use super::{installed_server, project_file};
+use crate::backup::lacks_pgbackrest;
 
 const DESCRIPTION: &str = "packaging/openapi.yaml";
 const CREDENTIALS: (&str, &str) = ("operator", "rest-secret");
@@ -49,9 +50,12 @@ fn description_lists_exactly_the_routers_routes() -> Result<()> {
 #[scenario(extended(raft))]
 async fn every_described_operation_responds_as_described(store: StoreKind) -> Result<()> {
     let Some(validator) = validator("check-jsonschema") else { return Ok(()) };
+    if lacks_pgbackrest() {
+        return Ok(());
+    }
     let (username, password) = CREDENTIALS;
     let local = json!({"site": "north", "tags": {"rack": 1}, "restapi": {"authentication": {"username": username, "password": password}}});
-    let dynamic = json!({"failsafe_mode": true, "synchronous_mode": true});
+    let dynamic = json!({"failsafe_mode": true, "synchronous_mode": true, "quorate": {"backup_retention_days": 14}});
     let cluster = Cluster::builder().store(store).long_ttl().local(&local).dynamic(&dynamic).start().await?;
     let mut api = Api::new()?;
 
@@ -75,6 +79,7 @@ async fn every_described_operation_responds_as_described(store: StoreKind) -> Re
         Ok(())
     })
     .await?;
+    list_and_expire_backups(&mut api, &cluster, leader).await?;
     api.call(leader, "POST /reinitialize", None, 503).await?;
     api.call(replica, "POST /reinitialize", Some(json!({"force": true, "from_leader": true})), 200).await?;
     api.call(replica, "GET /patroni", None, 200).await?;
@@ -239,6 +244,24 @@ async fn call_as_agent_and_router(api: &mut Api, leader: &Node, replica: &Node) 
     api.call(leader, "POST /router", Some(json!({"name": "router", "seen": {"serving": false, "hold": null}})), 200).await?;
     api.call(leader, "POST /router", Some(json!({"name": "router", "leaving": true})), 200).await?;
     Ok(())
+}
+
+/// Gives the leader a repository, and takes a backup there.
+async fn list_and_expire_backups(api: &mut Api, cluster: &Cluster, leader: &Node) -> Result<()> {
+    api.call(leader, "POST /operation/catalogue", None, 422).await?;
+    let repository = leader.file().with_file_name("repository");
+    leader.change_file(|file| file["quorate"]["backup"] = json!({"repository": repository}))?;
+    api.call(leader, "POST /reload?wait=true", None, 200).await?;
+    // `archive_mode` needs a restart.
+    api.call(leader, "POST /restart", None, 200).await?;
+    cluster.eventually_leads(leader).await?;
+    api.call(leader, "POST /operation/backup", None, 200).await?;
+    poll::until("the repository has a backup, and its expiry is confirmed", WAIT_TIMEOUT, async || {
+        let catalogue = api.call(leader, "POST /operation/catalogue", None, 200).await?;
+        ensure!(catalogue["backups"][0].is_object() && catalogue["expiry"].is_object(), "{catalogue}");
+        api.call(leader, "POST /operation/expire", Some(catalogue["expiry"].clone()), 200).await.map(drop)
+    })
+    .await
 }
 
 async fn restart_and_upgrade(api: &mut Api, cluster: &Cluster, leader: &Node, replica: &Node) -> Result<()> {
