@@ -368,8 +368,10 @@ impl Inner {
             process.is_some_and(|process| matches!(process.phase, Phase::CrashRecovery { .. }))
         };
         for (name, agent) in &mut self.checker.agents {
-            // A start as a primary can also complete before the agent has first read its clock. A later completion is not exempt.
-            let may_outrun_fence = is_starting_as_primary(name) && now <= agent.since + FENCE_POLL;
+            // After a suspend, a start as a primary can complete before the fence has read its clock. A later completion is not exempt.
+            let was_suspended = self.fencing.get(name).is_some_and(|fencing| fencing.slept);
+            let has_just_resumed = was_suspended && now <= agent.since + FENCE_POLL;
+            let may_outrun_fence = has_just_resumed && is_starting_as_primary(name);
             // With less than `GUARD` left, an agent that has only just resumed cannot stop its server in time.
             let may_write = writable.contains(name) || is_promoting(name) || may_outrun_fence;
             if agent.runs && !agent.view.paused && (agent.view.lease_left > GUARD || !may_write) {

@@ -7,7 +7,7 @@ use ha_engine::settings::WatchdogMode;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Change, Load, Mode, StoreKey, Tag};
+use simulation::{Change, Exemption, Load, Mode, StoreKey, Tag};
 
 use crate::script::{A, B, C, Script, assert_not_between, happened};
 
@@ -195,6 +195,7 @@ fn start_that_completes_on_resume_is_stopped_at_once() {
         .on(5, StartBegun, 60, MachineSleeps(A))
         .after(5, StartBegun, 50, 60, DiskStalls(A))
         .shows(&[Did("a", StartBegun), Ended(MachineSleeps(A)), Ended(DiskStalls(A)), Did("a", StopBegun)]);
+    assert!(outcome.exemptions.contains(&Exemption::Unfenced), "the start did not complete before the stop");
     let mut events = outcome.events.iter();
     let mut time_of = |wanted| events.find(|(_, event)| *event == wanted).expect("the script shows it").0;
     let resumed_at = time_of(Ended(MachineSleeps(A)));
