@@ -112,12 +112,16 @@ pub(crate) fn intervene(sim: &mut Simulation) {
 /// Returns the `nofailover` node that an operator made the leader, if no other node has all of its WAL or `/sync` names no other.
 /// Only the operator can promote that node again.
 fn stranded_manual_leader(sim: &Simulation) -> Option<Name> {
+    // A later holder of the lock may have failed before it could write `/sync`.
+    let sole_candidate = sole_node_in_sync_key(sim);
     let best = most_advanced(sim);
     let world = sim.world.lock();
+    if sole_candidate.is_some_and(|node| world.checker.never_lead.contains(node)) {
+        return sole_candidate;
+    }
     let position = |node: Name| world.wal_of(node).map(|wal| (wal.timeline, wal.end()));
-    let leads_alone = |node: Name| world.sync_key().is_some_and(|sync| sync["leader"] == node) && world.synchronous_standbys().is_empty();
     let (node, _) = world.checker.last_leader?;
-    (world.checker.never_lead.contains(node) && (position(node) > best.and_then(position) || leads_alone(node))).then_some(node)
+    (world.checker.never_lead.contains(node) && position(node) > best.and_then(position)).then_some(node)
 }
 
 /// Returns the last leader, if an operator has promoted it and a node stays out because it could not follow.

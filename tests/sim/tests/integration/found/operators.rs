@@ -445,3 +445,23 @@ fn hung_leader_hands_over_after_a_refused_reinitialization() {
     ]);
     assert!(outcome.lost.is_empty());
 }
+
+/// An operator promotes a `nofailover` standby, which then names only itself in `/sync`, and fails. The operator promotes a diverged
+/// standby next, which holds the lock briefly and fails before it can write `/sync`. No node is eligible afterwards.
+/// Must hold: LIV6
+#[test]
+fn operator_resolves_two_failed_manual_promotions() {
+    let outcome = Script::new(Mode::Strict)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .tag("b", Tag::NoFailover)
+        .at(5, 0, PromotedByMistake(C, TestWrites::Bulk))
+        .at(40, 55, MachineDies(A))
+        .at(50, 200, Paused)
+        .at(120, 0, PromotedByHand(B))
+        .after(100, Promoted, 13_000, 35, MachineDies(B))
+        .at(136, 0, PromotedByHand(C))
+        .on(136, LockTaken, 35, CutFromStore(C))
+        .after(136, LockTaken, 300, 9, NoStart(C))
+        .shows(&[Did("b", SyncKeyWritten), Began(MachineDies(B)), Did("c", LockTaken), Did("c", LockFreed), Healed]);
+    assert!(outcome.exemptions.contains(&Exemption::OperatorDecides));
+}
