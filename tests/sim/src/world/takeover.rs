@@ -48,7 +48,8 @@ impl Inner {
     /// In quorum mode, a free lock does not show that the last leader has stopped while its member key remains.
     fn has_silent_leader_with_lease(&self, node: Name) -> bool {
         let Some(leader) = self.sync_key().and_then(|sync| crate::name_of(sync["leader"].as_str()?)) else { return false };
-        let is_silent = !self.checker.agents[leader].decides || !self.network.is_reliable(Plane::Peers, node, leader);
+        let responds = self.checker.agents[leader].decides && !self.servers[leader].hangs;
+        let is_silent = !responds || !self.network.is_reliable(Plane::Peers, node, leader);
         self.is_quorum_mode() && is_silent && self.is_member(leader)
     }
 

@@ -202,3 +202,20 @@ fn start_that_completes_on_resume_is_stopped_at_once() {
     let reaction = time_of(Did("a", StopBegun)) - resumed_at;
     assert!(reaction <= Duration::from_millis(110), "the agent stopped its server {reaction:?} after the resume");
 }
+
+/// The leader stops during a store outage, releases the lock afterwards, and hangs before it can update its member key. To the standbys,
+/// that looks like the deleted lock of an unreachable primary. They wait until its lease has expired, but not until the hang ends.
+/// Must hold: LIV12
+#[test]
+fn quorum_election_awaits_only_the_lease_of_a_hung_former_leader() {
+    let outcome = Script::new(Mode::Quorum)
+        .with(|it| it.nodes = 4)
+        .after(5, Renews, 1_400, 12, StoreSilent)
+        .after(5, Renews, 8_000, 120, AgentEnds(A))
+        .after(5, StopBegun, 1_800, 100, MachineDies(C))
+        .on(5, SyncKeyWritten, 100, LoopHangs(A))
+        .shows(&[Began(LoopHangs(A)), Did("a", LockFreed), Noted("b", Rule::RacePrimaryAlive), Did("b", Promoted), Ended(LoopHangs(A))]);
+    let time_of = |wanted| outcome.events.iter().find(|(_, event)| *event == wanted).map(|(at, _)| *at).unwrap();
+    let waited = time_of(Did("b", Promoted)) - time_of(Did("a", LockFreed));
+    assert!((Duration::from_secs(20)..Duration::from_secs(35)).contains(&waited), "{waited:?}");
+}
