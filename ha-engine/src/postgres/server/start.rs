@@ -144,6 +144,8 @@ impl LocalPostgres {
             Ok(process) => process,
             Err(error) => {
                 tracing::error!("Failed to start PostgreSQL: {error}");
+                // The launch also fails if the postmaster exits before the agent has identified its process.
+                self.explain_unless_cancelled(cancel).await;
                 self.enter(ServerState::StartFailed);
                 return StartOutcome::Failed;
             }
@@ -246,7 +248,7 @@ impl LocalPostgres {
                 probed = Instant::now();
                 match self.probe_start(process).await {
                     StartStatus::Running => return StartOutcome::Running,
-                    StartStatus::Failed => return StartOutcome::Failed,
+                    StartStatus::Failed => break,
                     StartStatus::Starting => {}
                 }
             }
@@ -261,19 +263,24 @@ impl LocalPostgres {
             tokio::select! {
                 () = &mut ended => {
                     tracing::error!("postmaster is not running");
-                    if !port_open {
-                        tokio::select! {
-                            () = self.explain_failed_start() => {}
-                            () = cancel.cancelled() => {}
-                        }
-                    }
-                    self.leave_starting(ServerState::StartFailed);
-                    self.save_backups().await;
-                    return StartOutcome::Failed;
+                    break;
                 }
                 () = cancel.cancelled() => return StartOutcome::StillStarting,
                 () = tokio::time::sleep(delay) => {}
             }
+        }
+        if !port_open {
+            self.explain_unless_cancelled(cancel).await;
+        }
+        self.leave_starting(ServerState::StartFailed);
+        self.save_backups().await;
+        StartOutcome::Failed
+    }
+
+    async fn explain_unless_cancelled(&self, cancel: &Cancel) {
+        tokio::select! {
+            () = self.explain_failed_start() => {}
+            () = cancel.cancelled() => {}
         }
     }
 
@@ -285,11 +292,7 @@ impl LocalPostgres {
             }
             Readiness::Rejecting => StartStatus::Starting,
             Readiness::NoResponse if process.is_alive() => StartStatus::Starting,
-            Readiness::NoResponse => {
-                self.leave_starting(ServerState::StartFailed);
-                self.save_backups().await;
-                StartStatus::Failed
-            }
+            Readiness::NoResponse => StartStatus::Failed,
         }
     }
 
