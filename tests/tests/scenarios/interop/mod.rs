@@ -33,3 +33,9 @@ fn report_figure(figure: &str) -> Result<()> {
     }
     Ok(())
 }
+
+/// Removes the line in which `quoratectl` shows how it has read a scheduled time. `patronictl` has no such line.
+fn without_time_note(stderr: &str) -> String {
+    let is_note = |line: &str| ["restart", "switchover"].iter().any(|action| line.starts_with(&format!("The time of the {action} is ")));
+    stderr.split_inclusive('\n').filter(|line| !is_note(line)).collect()
+}

@@ -115,7 +115,8 @@ async fn operate(cluster: &Cluster, tool: &Path) -> Result<Vec<String>> {
     for (call, answers, until) in SCRIPT {
         let arguments: Vec<&str> = call.split(' ').collect();
         let Finished { code, stdout, stderr } = cluster.run_with_input(tool, &file, &arguments, answers).await?;
-        outputs.push(format!("$ {call}\n{}--- stderr\n{}--- exit {code:?}", normalize(&stdout), normalize(&stderr)));
+        let errors = normalize(&super::without_time_note(&stderr));
+        outputs.push(format!("$ {call}\n{}--- stderr\n{errors}--- exit {code:?}", normalize(&stdout)));
         eventually(cluster, *until).await.with_context(|| format!("after `{call}`\n{stdout}{stderr}"))?;
     }
     Ok(outputs)

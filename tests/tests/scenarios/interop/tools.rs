@@ -197,6 +197,7 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
 /// A tool's output and exit code, with the time of day masked.
 fn transcript(finished: &Finished) -> String {
     let Finished { code, stdout, stderr } = finished;
+    let stderr = super::without_time_note(stderr);
     without_time(&format!("{stdout}--- stderr\n{stderr}--- exit {code:?}"))
 }
 
