@@ -98,6 +98,12 @@ pub(crate) fn happened(outcome: &Outcome, event: Event) -> bool {
     outcome.events.iter().any(|(_, other)| *other == event)
 }
 
+/// Returns the time of the first `event`.
+#[track_caller]
+pub(crate) fn time_of(outcome: &Outcome, event: Event) -> Duration {
+    outcome.events.iter().find(|(_, other)| *other == event).expect("the event has happened").0
+}
+
 /// Asserts that `event` does not happen between the first `from` and the next `until`.
 #[track_caller]
 pub(crate) fn assert_not_between(outcome: &Outcome, event: Event, from: Event, until: Event) {

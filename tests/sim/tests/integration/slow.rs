@@ -6,9 +6,9 @@ use ha_engine::operation::Phase::{Done, Stopping};
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Event, Load, MODES, Mode, Outcome, Target};
+use simulation::{Load, MODES, Mode, Outcome, Target};
 
-use crate::script::{A, B, C, Script, assert_not_between, happened};
+use crate::script::{A, B, C, Script, assert_not_between, happened, time_of};
 
 const SYNCHRONOUS: [Mode; 3] = [Mode::On, Mode::Strict, Mode::Quorum];
 
@@ -22,12 +22,6 @@ fn assert_longest_gap(outcome: &Outcome, seconds: u64) {
 #[track_caller]
 fn assert_no_row_lost(outcome: &Outcome) {
     assert!(outcome.lost.is_empty(), "{}\nlost rows of {:?}", outcome.history.join("\n"), outcome.lost);
-}
-
-/// Returns the time of the first `event`.
-#[track_caller]
-fn time_of(outcome: &Outcome, event: Event) -> Duration {
-    outcome.events.iter().find(|(_, other)| *other == event).expect("the event has happened").0
 }
 
 /// The standbys connect a few seconds after the promotion.

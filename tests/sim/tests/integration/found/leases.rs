@@ -9,7 +9,7 @@ use simulation::FaultKind::*;
 use simulation::Transition::*;
 use simulation::{Change, Exemption, Load, Mode, StoreKey, Tag};
 
-use crate::script::{A, B, C, Script, assert_not_between, happened};
+use crate::script::{A, B, C, Script, assert_not_between, happened, time_of};
 
 /// The store is down, there is no lease guard, and PostgreSQL completes the promotion long after the agent has restarted.
 /// Must hold: SAF2
@@ -197,9 +197,9 @@ fn start_that_completes_on_resume_is_stopped_at_once() {
         .shows(&[Did("a", StartBegun), Ended(MachineSleeps(A)), Ended(DiskStalls(A)), Did("a", StopBegun)]);
     assert!(outcome.exemptions.contains(&Exemption::Unfenced), "the start did not complete before the stop");
     let mut events = outcome.events.iter();
-    let mut time_of = |wanted| events.find(|(_, event)| *event == wanted).expect("the script shows it").0;
-    let resumed_at = time_of(Ended(MachineSleeps(A)));
-    let reaction = time_of(Did("a", StopBegun)) - resumed_at;
+    let mut next_time_of = |wanted| events.find(|(_, event)| *event == wanted).expect("the script shows it").0;
+    let resumed_at = next_time_of(Ended(MachineSleeps(A)));
+    let reaction = next_time_of(Did("a", StopBegun)) - resumed_at;
     assert!(reaction <= Duration::from_millis(110), "the agent stopped its server {reaction:?} after the resume");
 }
 
@@ -215,7 +215,6 @@ fn quorum_election_awaits_only_the_lease_of_a_hung_former_leader() {
         .after(5, StopBegun, 1_800, 100, MachineDies(C))
         .on(5, SyncKeyWritten, 100, LoopHangs(A))
         .shows(&[Began(LoopHangs(A)), Did("a", LockFreed), Noted("b", Rule::RacePrimaryAlive), Did("b", Promoted), Ended(LoopHangs(A))]);
-    let time_of = |wanted| outcome.events.iter().find(|(_, event)| *event == wanted).map(|(at, _)| *at).unwrap();
-    let waited = time_of(Did("b", Promoted)) - time_of(Did("a", LockFreed));
+    let waited = time_of(&outcome, Did("b", Promoted)) - time_of(&outcome, Did("a", LockFreed));
     assert!((Duration::from_secs(20)..Duration::from_secs(35)).contains(&waited), "{waited:?}");
 }

@@ -6,7 +6,7 @@ use simulation::FaultKind::*;
 use simulation::Transition::*;
 use simulation::{Exemption, Mode, StoreKey, Tag, TestWrites};
 
-use crate::script::{A, B, C, Script, assert_not_between, happened};
+use crate::script::{A, B, C, Script, assert_not_between, happened, time_of};
 
 /// The lock is free and the request is still stored, but its leader runs as a primary.
 /// Must hold: SAF24
@@ -389,8 +389,7 @@ fn manual_primary_without_the_store_does_not_wait_for_a_silent_member() {
         .at(25, 60, CutFromPeers(C))
         .at(25, 60, MachineDies(A))
         .shows(&[Did("b", Promoted), Did("b", FailsafeRequest), Did("b", StopBegun), Ended(StoreRefuses)]);
-    let time_of = |wanted| outcome.events.iter().find(|(_, event)| *event == wanted).map(|(at, _)| *at).unwrap();
-    let waited = time_of(Did("b", StopBegun)) - time_of(Did("b", FailsafeRequest));
+    let waited = time_of(&outcome, Did("b", StopBegun)) - time_of(&outcome, Did("b", FailsafeRequest));
     assert!(waited.as_secs() < 3, "{waited:?}");
 }
 
