@@ -1,7 +1,5 @@
 //! Both control tools run every mutating command on clusters of both agents. All four combinations must produce the same output.
 
-use std::path::Path;
-
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tests::poll::{self, WAIT_TIMEOUT};
@@ -73,14 +71,13 @@ async fn both_tools_print_identical_output_on_both_clusters(store: StoreKind) ->
         let cluster = builder.start_with_first_as_leader().await?;
         for tool in [Agent::Patroni, Agent::Quorate] {
             let combination = format!("the tool of {} on a cluster of {}", tool.name(), agent.name());
-            let program = cluster.control_tool_of(tool)?;
             let (leader, first) = (cluster.eventually_settled().await?, cluster.node("pg1")?);
             if leader.name != first.name {
                 ensure!(cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
                 cluster.eventually_leads(first).await?;
             }
             eventually(&cluster, Settled).await?;
-            outputs.push((combination.clone(), operate(&cluster, &program).await.context(combination)?));
+            outputs.push((combination.clone(), operate(&cluster, tool).await.context(combination)?));
         }
         // Each cluster is removed by the other agent's control tool.
         remove(&cluster, if agent == Agent::Patroni { Agent::Quorate } else { Agent::Patroni }).await?;
@@ -109,15 +106,23 @@ async fn remove(cluster: &Cluster, tool: Agent) -> Result<()> {
 }
 
 /// Runs the script, and returns the output of each command.
-async fn operate(cluster: &Cluster, tool: &Path) -> Result<Vec<String>> {
+async fn operate(cluster: &Cluster, tool: Agent) -> Result<Vec<String>> {
+    let program = cluster.control_tool_of(tool)?;
     let file = cluster.node("pg1")?.file();
     let mut outputs = Vec::new();
+    let mut all_stderr = String::new();
     for (call, answers, until) in SCRIPT {
         let arguments: Vec<&str> = call.split(' ').collect();
-        let Finished { code, stdout, stderr } = cluster.run_with_input(tool, &file, &arguments, answers).await?;
+        let Finished { code, stdout, stderr } = cluster.run_with_input(&program, &file, &arguments, answers).await?;
+        all_stderr.push_str(&stderr);
         let errors = normalize(&super::without_time_note(&stderr));
         outputs.push(format!("$ {call}\n{}--- stderr\n{errors}--- exit {code:?}", normalize(&stdout)));
         eventually(cluster, *until).await.with_context(|| format!("after `{call}`\n{stdout}{stderr}"))?;
+    }
+    // The outputs omit these lines, so the comparison does not check them.
+    for action in ["restart", "switchover"] {
+        let note = format!("The time of the {action} is 2040-01-01 00:00:00 UTC");
+        ensure!(all_stderr.contains(&note) == (tool == Agent::Quorate), "only `quoratectl` must print `{note}`:\n{all_stderr}");
     }
     Ok(outputs)
 }
