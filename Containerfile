@@ -1,6 +1,6 @@
 # Two major versions of PostgreSQL, pgBackRest, PgBouncer and Quorate, run as user 999. Build it after `make package`:
 #
-#   docker build --file Containerfile --tag quorate:0.1.3 .
+#   docker build --file Containerfile --tag quorate:0.2.0 .
 #
 # BASE is a Debian or Ubuntu image. If it has no PostgreSQL, the build installs the version of its distribution. That one is the default.
 # SECOND is the other version. If BASE has no package for it, the build compiles it from the Debian suite SECOND_SUITE. A base other

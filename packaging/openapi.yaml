@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: Quorate REST API
-  version: "0.1.3"
+  version: "0.2.0"
   license: {name: MIT or Apache-2.0, identifier: MIT OR Apache-2.0}
   description: |
     Every agent serves this API on `restapi.listen`. It is a superset of Patroni's REST API.

@@ -8,7 +8,7 @@
 name: quorate
 
 x-node: &node
-  image: quorate:0.1.3
+  image: quorate:0.2.0
   pull_policy: never
   restart: unless-stopped
   # Longer than a clean shutdown of PostgreSQL.

@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   maxUnavailable: 1
   selector:
@@ -39,7 +39,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 ---
 # What a member needs only to start and to stop. A change here replaces no pod.
 apiVersion: v1
@@ -52,7 +52,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 data:
   bootstrap.yml: |
     bootstrap:
@@ -232,7 +232,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -271,7 +271,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 rules:
   - apiGroups: [""]
     resources: [endpoints]
@@ -288,7 +288,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -308,7 +308,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -330,7 +330,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   # No selector: the leader writes the Endpoints of the same name, together with the lock.
   ports:
@@ -347,7 +347,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: replica}
   ports:
@@ -364,7 +364,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -383,7 +383,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
@@ -399,7 +399,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
@@ -414,7 +414,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.3"
+    app.kubernetes.io/version: "0.2.0"
   annotations:
     # Distinguishes the clusters of one release, so that the chart can refuse to rename one.
     quorate/chart-path: "quorate"
@@ -489,7 +489,7 @@ spec:
             weight: 100
       containers:
         - name: quorate
-          image: "quorate:0.1.3"
+          image: "quorate:0.2.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
