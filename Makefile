@@ -115,9 +115,9 @@ test-versions:
 	@scripts/install-deps test
 	scripts/run-tests $(addprefix postgresql-,$(VERSIONS))
 
-## Check the public API, stored data and upgrades against each release.
+## Open the stored data of each release, and upgrade a cluster from the last one.
 test-compat:
-	@scripts/install-deps compat
+	@scripts/install-deps test
 	@scripts/install-servers pgbackrest postgresql-15 postgresql-18
 	scripts/test-compat
 
@@ -199,7 +199,7 @@ check-ui: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/ui-tools/no
 ## Lint and type-check the status page. FIX=1 formats it first.
 check-ui:
 	@scripts/install-deps ui
-	$(TOOLS)/biome check $(if $(FIX),--write) --error-on-warnings --config-path .config/biome.json agent/src/rest/ui tests/clients
+	$(TOOLS)/biome check $(if $(FIX),--write) --error-on-warnings --config-path .config/biome.json agent/src/node/rest/ui tests/clients
 	$(TOOLS)/tsc --project .config/tsconfig.json
 
 check-chart manifests: export PATH := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/helm/bin:$(PATH)

@@ -1139,7 +1139,6 @@ components:
         last_time: {$ref: "#/components/schemas/Time", description: The last occurrence.}
         count: {type: integer, minimum: 1}
         rule: {type: string, examples: [race.won]}
-        rows: {type: string, deprecated: true, description: Use `rule` instead.}
         outcome: {type: string, enum: [changed, refused, noticed]}
         what: {type: string, description: The decision as text.}
         facts: {type: object, description: The inputs of the rule., additionalProperties: {type: string}}

@@ -20,8 +20,6 @@ pub(crate) fn path_if_has_subcommands() -> Option<&'static Path> {
 pub(crate) fn installed_path() -> Option<PathBuf> {
     let running = std::env::current_exe().ok()?;
     let name = PathBuf::from(std::env::args_os().next()?);
-    let search = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::iter::once(name.clone()).chain(std::env::split_paths(&search).map(|directory| directory.join(&name)));
-    let found = candidates.find(|path| path.canonicalize().is_ok_and(|file| file == running));
+    let found = which::which_all(name).into_iter().flatten().find(|path| path.canonicalize().is_ok_and(|file| file == running));
     found.and_then(|path| std::path::absolute(path).ok()).or(Some(running))
 }

@@ -117,10 +117,6 @@ pub struct HeldLock {
     pub written: Option<Revision>,
 }
 
-/// The former name of [`HeldLock`].
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::HeldLock as Grip;
-
 /// The outcome of trying to take the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockAttempt {

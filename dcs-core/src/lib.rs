@@ -10,6 +10,8 @@ pub mod codec;
 pub mod conformance;
 mod dcs;
 mod deadline;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub mod durable;
 pub mod election;
 mod error;
 #[cfg(feature = "memory")]

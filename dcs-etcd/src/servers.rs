@@ -3,15 +3,16 @@
 //! ```text
 //!   configured, or found by SRV ─┐
 //!                                ├─► names ─► addresses ─► targets ─► the rotation
-//!   etcd's member list ──────────┘   (cached: dns.rs)
+//!   etcd's member list ──────────┘
 //! ```
 //!
 //! Configured servers stay first, so that a member that advertises a wrong address cannot disconnect the client.
 
 use dcs_core::Deadline;
+use futures::future::join_all;
 
 use crate::config::{Config, Srv};
-use crate::dns::{self, DnsCache, Freshness, Lookup};
+use crate::dns::{self, Freshness, Lookup};
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::target::Target;
@@ -29,7 +30,6 @@ pub(crate) struct Servers {
     members: Vec<Endpoint>,
     /// The endpoints from DNS SRV records.
     found: Lookup<Vec<Endpoint>>,
-    names: DnsCache,
 }
 
 /// The reason for a server lookup.
@@ -46,14 +46,7 @@ pub(crate) enum Trigger {
 impl Servers {
     /// Creates an empty list. Resolves no names.
     pub(crate) fn new(config: &Config) -> Self {
-        Self {
-            targets: Vec::new(),
-            next: 0,
-            count: config.endpoints.len(),
-            members: Vec::new(),
-            found: Lookup::default(),
-            names: DnsCache::default(),
-        }
+        Self { targets: Vec::new(), next: 0, count: config.endpoints.len(), members: Vec::new(), found: Lookup::default() }
     }
 
     /// Returns the estimated number of servers.
@@ -94,14 +87,12 @@ impl Servers {
                 endpoints.push(endpoint.clone());
             }
         }
-        let due = self.names.due(endpoints.iter().cloned(), freshness);
-        self.names.record(dns::resolve_all(due, deadline).await);
-        self.names.keep(&endpoints);
+        let resolved = join_all(endpoints.iter().map(|endpoint| dns::resolve(endpoint, deadline))).await;
 
         let before = self.next().cloned();
         self.targets.clear();
-        for endpoint in endpoints {
-            let addresses = self.names.addresses(&endpoint).unwrap_or_else(|problem| {
+        for (endpoint, addresses) in endpoints.into_iter().zip(resolved) {
+            let addresses = addresses.unwrap_or_else(|problem| {
                 problems.push(problem);
                 Vec::new()
             });

@@ -5,7 +5,7 @@
 //! its cluster. Any such directory is safe to take, because a node's identity and its votes are in one locked file.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 
@@ -119,12 +119,7 @@ fn owner(directory: &Path) -> Option<String> {
 }
 
 fn record_owner(directory: &Path, address: &Address) -> io::Result<()> {
-    let new = directory.join(format!("{OWNER_FILE}.new"));
-    let mut file = File::create(&new)?;
-    writeln!(file, "{address}")?;
-    file.sync_all()?;
-    fs::rename(new, directory.join(OWNER_FILE))?;
-    File::open(directory)?.sync_all()
+    dcs_core::durable::replace(&directory.join(OWNER_FILE), format!("{address}\n").as_bytes(), |_| Ok(()))
 }
 
 #[cfg(test)]

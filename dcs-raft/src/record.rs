@@ -2,6 +2,10 @@
 
 use crate::command::Record;
 
+/// The errors of postcard, for encoding into a vector and decoding from a slice.
+pub(crate) type EncodingError = postcard::SerializerError<std::convert::Infallible, std::convert::Infallible>;
+pub(crate) type DecodingError = postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+
 /// The format version that this program writes.
 const VERSION: u8 = 1;
 
@@ -21,7 +25,9 @@ pub enum RecordError {
 
 /// Encodes a record, prefixed with the format version.
 pub fn encode(record: &Record) -> Vec<u8> {
-    postcard::to_extend(record, vec![VERSION]).expect("a record has no part that postcard cannot write, and memory grows")
+    let mut bytes = vec![VERSION];
+    postcard::to_extend(record, &mut bytes).expect("a record has no part that postcard cannot write, and memory grows");
+    bytes
 }
 
 /// Decodes a record.

@@ -104,7 +104,7 @@ impl Peers for InProcessPeers {
         let mut responses = Vec::new();
         for target in targets {
             let response = match nodes.iter().find(|node| node.me == target.name) {
-                Some(node) => node.answer_peer(deadline).await,
+                Some(node) => node.report_to_peer(deadline).await.answer(),
                 None => PeerAnswer::Unreachable,
             };
             responses.push((target.name.clone(), response));

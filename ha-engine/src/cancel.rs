@@ -1,32 +1,22 @@
 //! Cancellation of long-running work.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
-/// The requested level of cancellation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Level {
-    Continue,
-    /// Stop, unless an interruption would do damage.
-    WindDown,
-    Stop,
-}
+use tokio_util::sync::CancellationToken;
 
 /// A cancellation token. Clones share the flag.
 #[derive(Clone, Debug)]
 pub struct Cancel {
-    level: watch::Receiver<Level>,
-    /// The lowest level that cancels the work.
-    threshold: Level,
+    token: CancellationToken,
+    /// The token that a wind-down does not cancel.
+    outright: CancellationToken,
     extra_condition: Option<Condition>,
 }
 
 /// An additional condition that cancels the work.
 #[derive(Clone)]
-struct Condition(Arc<AssertUnwindSafe<Box<dyn Fn() -> bool + Send + Sync>>>);
+struct Condition(Arc<dyn Fn() -> bool + Send + Sync>);
 
 impl fmt::Debug for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,27 +26,28 @@ impl fmt::Debug for Condition {
 
 /// The handle that cancels its tokens. Dropping it without cancelling lets the work finish.
 #[derive(Debug)]
-pub struct CancelSource(watch::Sender<Level>);
+pub struct CancelSource(Cancel);
 
 impl CancelSource {
     /// Creates a source that is not cancelled.
     pub fn new() -> Self {
-        Self(watch::Sender::new(Level::Continue))
+        let outright = CancellationToken::new();
+        Self(Cancel { token: outright.child_token(), outright, extra_condition: None })
     }
 
     /// Returns a token that observes this source.
     pub fn token(&self) -> Cancel {
-        Cancel { level: self.0.subscribe(), threshold: Level::WindDown, extra_condition: None }
+        self.0.clone()
     }
 
     /// Cancels all tokens of this source. Idempotent.
     pub fn cancel(&self) {
-        self.0.send_replace(Level::Stop);
+        self.0.outright.cancel();
     }
 
     /// Cancels all work except uninterruptible work, which stops only for [`CancelSource::cancel`].
     pub fn wind_down(&self) {
-        self.0.send_modify(|level| *level = Level::WindDown.max(*level));
+        self.0.token.cancel();
     }
 }
 
@@ -74,27 +65,23 @@ impl Cancel {
 
     /// Returns a copy of this token that ignores a wind-down, for uninterruptible work.
     pub fn outright(&self) -> Self {
-        Self { threshold: Level::Stop, ..self.clone() }
+        Self { token: self.outright.clone(), ..self.clone() }
     }
 
     /// Returns a copy of this token whose [`is_cancelled`](Self::is_cancelled) is also true while `condition` holds. The work evaluates
     /// the condition itself, so the result does not depend on which task runs first after the process was frozen.
     pub(crate) fn or_when(&self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { extra_condition: Some(Condition(Arc::new(AssertUnwindSafe(Box::new(condition))))), ..self.clone() }
+        Self { extra_condition: Some(Condition(Arc::new(condition))), ..self.clone() }
     }
 
     /// Whether the work has been cancelled.
     pub fn is_cancelled(&self) -> bool {
-        let is_requested = *self.level.borrow() >= self.threshold;
-        is_requested || self.extra_condition.as_ref().is_some_and(|Condition(holds)| (holds.0)())
+        self.token.is_cancelled() || self.extra_condition.as_ref().is_some_and(|Condition(holds)| holds())
     }
 
     /// Waits for the cancellation. Cancel safe.
     pub async fn cancelled(&self) {
-        let (mut level, threshold) = (self.level.clone(), self.threshold);
-        if level.wait_for(|level| *level >= threshold).await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        self.token.cancelled().await;
     }
 }
 

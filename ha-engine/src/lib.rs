@@ -1,5 +1,8 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(not(feature = "admin"), allow(dead_code, reason = "`admin` is the only user of some shared types and helpers"))]
 
+#[cfg(feature = "admin")]
+pub mod admin;
 mod cancel;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod decide;
@@ -8,7 +11,6 @@ pub mod driver;
 pub mod endpoint;
 pub mod health;
 pub mod journal;
-pub mod operation;
 pub mod ports;
 pub mod postgres;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
@@ -21,9 +23,6 @@ mod types;
 pub mod watchdog;
 
 pub use crate::cancel::{Cancel, CancelSource};
-/// The former name of [`FailsafeRefusal`].
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use crate::driver::handle::FailsafeRefusal as NoWord;
 pub use crate::driver::handle::fencing_token::WorkError;
 pub use crate::driver::handle::primary_work::NotPrimary;
 pub use crate::driver::handle::reload::{ReloadError, Supervisor, UnappliedConfig};
@@ -33,3 +32,5 @@ pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefus
 #[doc(inline)]
 pub use crate::routers::Drained;
 pub use crate::types::restart::{RestartRequest, ScheduledRestart};
+#[doc(hidden)]
+pub use crate::types::size::size;

@@ -75,30 +75,18 @@ pub struct Routers {
 }
 
 impl Routers {
-    /// Records a call of the router `name`, which has drained for the hold `drained`.
-    ///
-    /// # Errors
-    ///
-    /// The router is new, and the limit is reached.
-    pub fn register(&self, name: &str, drained: Option<u64>) -> Result<(), TooManyRouters> {
-        self.record_call(name, drained, false)
-    }
-
-    /// Like [`Routers::register`], for a router that also sends clients to standbys. A standby waits only for such routers.
-    ///
-    /// # Errors
-    ///
-    /// The router is new, and the limit is reached.
-    pub fn register_reader(&self, name: &str, drained: Option<u64>) -> Result<(), TooManyRouters> {
-        self.record_call(name, drained, true)
-    }
-
     /// Delays drains for `time`, so that routers can register with an agent that has just begun to listen.
     pub fn await_calls(&self, time: Duration) {
         self.notice.send_modify(|notice| notice.complete_at = Some(Instant::now() + time));
     }
 
-    fn record_call(&self, name: &str, drained: Option<u64>, reads: bool) -> Result<(), TooManyRouters> {
+    /// Records a call of the router `name`, which has drained for the hold `drained`. A standby waits only for a router that `reads`
+    /// from standbys.
+    ///
+    /// # Errors
+    ///
+    /// The router is new, and the limit is reached.
+    pub fn register(&self, name: &str, drained: Option<u64>, reads: bool) -> Result<(), TooManyRouters> {
         let now = Instant::now();
         // An ID from the previous agent process must not confirm a later hold.
         let drained = drained.filter(|id| self.hold().is_some_and(|hold| hold.id == *id)).unwrap_or_default();
@@ -154,23 +142,8 @@ impl Routers {
         self.notice.borrow().closed
     }
 
-    /// Prepares a planned stop. A leader runs a checkpoint of at most `checkpoint_limit`, then requests that all routers drain and hold.
-    /// A replica requests that they move its clients. Returns `None` if `postgres` is not running, no router needs to drain, or
-    /// `quorate.drain_timeout` is 0.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future withdraws the hold.
-    pub async fn drain(&self, postgres: &dyn Postgres, config: &GlobalConfig, checkpoint_limit: Option<Duration>) -> Option<Drained> {
-        let is_leader = self.must_drain(postgres, config).await?;
-        if is_leader {
-            postgres.flush_buffers(checkpoint_limit).await;
-        }
-        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, is_leader).await)
-    }
-
-    /// Like `drain`, for a caller that has already run the checkpoint.
-    pub(crate) async fn drain_flushed(&self, postgres: &dyn Postgres, config: &GlobalConfig) -> Option<Drained> {
+    /// Makes the routers hold their clients, and waits until they have drained. Dropping the future withdraws the hold.
+    pub(crate) async fn drain(&self, postgres: &dyn Postgres, config: &GlobalConfig) -> Option<Drained> {
         let is_leader = self.must_drain(postgres, config).await?;
         Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, is_leader).await)
     }
@@ -274,7 +247,7 @@ mod tests {
 
     fn routers_named(names: &[&str]) -> Routers {
         let routers = Routers::default();
-        names.iter().for_each(|name| routers.register(name, None).unwrap());
+        names.iter().for_each(|name| routers.register(name, None, false).unwrap());
         routers
     }
 
@@ -282,7 +255,7 @@ mod tests {
     async fn drain(routers: &Routers, confirming: &[&str]) -> Drained {
         let confirm = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            confirming.iter().for_each(|name| routers.register(name, routers.hold().map(|hold| hold.id)).unwrap());
+            confirming.iter().for_each(|name| routers.register(name, routers.hold().map(|hold| hold.id), false).unwrap());
         };
         tokio::join!(routers.hold_clients(DRAIN, HOLD, true), confirm).0
     }
@@ -304,7 +277,7 @@ mod tests {
     async fn drain_skips_expired_and_unregistered_routers() {
         let routers = routers_named(&["silent"]);
         tokio::time::sleep(ROUTER_TTL - Duration::from_secs(2)).await;
-        routers.register("departed", None).unwrap();
+        routers.register("departed", None, false).unwrap();
         routers.unregister("departed");
         let drained = drain(&routers, &[]).await;
         assert_eq!((drained.took, drained.late.len()), (Duration::from_secs(2), 0));
@@ -313,23 +286,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn confirmation_of_unknown_hold_is_ignored() {
         let routers = Routers::default();
-        routers.register("a", Some(7)).unwrap();
+        routers.register("a", Some(7), false).unwrap();
         assert_eq!(drain(&routers, &[]).await.late, ["a"]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn replica_drain_waits_only_for_reader_routers() {
         let routers = routers_named(&["older or without readers"]);
-        routers.register_reader("reader", None).unwrap();
+        routers.register("reader", None, true).unwrap();
         assert_eq!(routers.hold_clients(DRAIN, HOLD, false).await.late, ["reader"]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn registration_fails_beyond_router_limit() {
         let routers = Routers::default();
-        (0..MAX_ROUTERS).for_each(|number| routers.register(&number.to_string(), None).unwrap());
-        assert_eq!((routers.register("new", None), routers.register("0", None)), (Err(TooManyRouters), Ok(())));
+        (0..MAX_ROUTERS).for_each(|number| routers.register(&number.to_string(), None, false).unwrap());
+        assert_eq!((routers.register("new", None, false), routers.register("0", None, false)), (Err(TooManyRouters), Ok(())));
         tokio::time::sleep(ROUTER_TTL).await;
-        assert_eq!(routers.register("new", None), Ok(()));
+        assert_eq!(routers.register("new", None, false), Ok(()));
     }
 }

@@ -27,7 +27,7 @@ fn main() -> Result<()> {
 /// Returns whether the process outlives its runtime.
 async fn host(file: &Path) -> Result<bool> {
     loop {
-        let agent = Agent::start(LocalConfig::load(Some(file), Environment::empty())?, pending()).await?.context("stopped")?;
+        let agent = Agent::builder(LocalConfig::load(Some(file), Environment::empty())?).start(pending()).await?.context("stopped")?;
         let handle = agent.handle().clone();
         match next_command(file).await.as_str() {
             "error" => bail!("the host has failed"),

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    agent::ctl::main()
+    agent::ctl::main(&agent::builtin_stores())
 }

@@ -10,9 +10,9 @@ use clap::{Args, Subcommand, ValueHint};
 use ha_engine::postgres::{discard_wal, transfer_wal};
 use ha_engine::settings::values;
 
-use crate::check::utc;
 use crate::config::{Environment, LocalConfig};
 use crate::console::prompt::Console;
+use crate::node::check::utc;
 
 /// What PostgreSQL and `quorate apply` ask of pgBackRest.
 #[derive(Debug, Subcommand)]

@@ -1,16 +1,8 @@
 //! Entry points of `quorate` and `quoratectl`, also for programs that add their own stores.
 
-mod apply;
 mod archive;
-mod bundle;
-mod cluster;
-mod demo;
-mod deploy;
-mod directory;
-mod init;
 #[cfg(feature = "kubernetes-unpinned")]
 mod pre_stop;
-mod programs;
 mod serve;
 
 use std::ffi::OsString;
@@ -26,6 +18,7 @@ use ha_engine::postgres::lease_guard;
 use self::serve::{Service, act_as_init, check_for_upgrade, serve};
 use crate::config::{Environment, ValidateOptions, WRAPPER};
 use crate::console::completions::{self, ForTheShell, Section};
+use crate::install::{apply, demo, deploy, init};
 
 /// The program name of Patroni's witness.
 const PATRONI_RAFT_CONTROLLER: &str = "patroni_raft_controller";
@@ -203,25 +196,20 @@ fn command_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
     std::fs::read_dir(&path).map_or_else(|_| path.exists(), |entries| entries.flatten().any(is_yaml))
 }
 
-/// Runs the command line of `quoratectl` with the stores of `registry`.
-pub fn ctl_main(registry: Registry) -> ExitCode {
-    crate::ctl::main_with(&registry)
-}
-
 /// Runs the command line of `quorate` with the stores of `registry`: the agent with its signals, log and lease guard, and
-/// `--validate-config`. Started under the name `quoratectl` or `patronictl`, it runs [`ctl_main`] instead.
+/// `--validate-config`. Started under the name `quoratectl` or `patronictl`, it is the control tool instead.
 ///
 /// Call it first in `main`, and outside a runtime, because the lease guard is another instance of this program.
 pub fn main(registry: Registry) -> ExitCode {
     if matches!(completions::called(std::env::args_os().next().as_ref(), "quorate").as_str(), "quoratectl" | "patronictl") {
-        return ctl_main(registry);
+        return crate::ctl::main(&registry);
     }
     let arguments = parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let environment = Environment::of_this_process();
     crate::program::note_subcommands();
     if arguments.validate_config {
         let options = ValidateOptions { ignore_listen_port: arguments.ignore_listen_port };
-        return crate::config::validate_config_with(registry, arguments.config.as_deref(), environment, options, arguments.print);
+        return crate::config::validate_config(registry, arguments.config.as_deref(), environment, options, arguments.print);
     }
     if arguments.upgrade_check {
         return check_for_upgrade(arguments.config.as_deref(), environment, registry);
@@ -321,7 +309,7 @@ fn recover(config: Option<&Path>, environment: Environment, force: bool) -> Exit
 
 #[cfg(test)]
 mod tests {
-    use ha_engine::decide::member::COMPATIBLE_VERSION;
+    use ha_engine::decide::COMPATIBLE_VERSION;
 
     use super::*;
 

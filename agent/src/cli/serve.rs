@@ -8,17 +8,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use dcs_core::chain;
 use dcs_core::registry::Registry;
 use ha_engine::driver::Ended;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::certificates::{Changes, Files, log_expiry};
 use crate::config::{Environment, LocalConfig, LogLevel};
 use crate::control::settings::Settings;
+use crate::node::supervise::builder::Process;
+use crate::node::supervise::{Agent, check_configuration};
 use crate::process::pid1;
+use crate::process::signals::Signals;
 use crate::process::upgrade::{self, Upgrader};
 use crate::router::{self, Router};
-use crate::supervise::builder::Process;
-use crate::supervise::{Agent, check_configuration};
 use crate::telemetry::Log;
 #[cfg(feature = "raft")]
 use crate::volumes::member_file;
@@ -141,49 +142,6 @@ fn apply_log_settings(log: &Mutex<Log>, local: &LocalConfig) -> bool {
         tracing::error!("{error}");
     }
     applied.is_ok()
-}
-
-/// Stop and reload signals.
-pub(super) struct Signals {
-    /// The number of stop signals received.
-    stopped: watch::Receiver<u32>,
-    pub(super) hangup: Signal,
-}
-
-impl Signals {
-    /// Installs the signal handlers.
-    pub(super) fn listen() -> std::io::Result<Self> {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let hangup = signal(SignalKind::hangup())?;
-        let (stop, stopped) = watch::channel(0_u32);
-        tokio::spawn(async move {
-            // The sender stays alive with this task.
-            loop {
-                tokio::select! {
-                    _ = terminate.recv() => {}
-                    _ = interrupt.recv() => {}
-                }
-                stop.send_modify(|times| *times = times.saturating_add(1));
-            }
-        });
-        Ok(Self { stopped, hangup })
-    }
-
-    /// Completes at the first stop signal.
-    pub(super) fn stop_requested(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.stop_signals_received(1)
-    }
-
-    /// Completes after the given number of stop signals.
-    fn stop_signals_received(&self, count: u32) -> impl Future<Output = ()> + Send + use<> {
-        let mut stopped = self.stopped.clone();
-        async move {
-            // A closed channel means that the signal task has ended, so no more signals can arrive.
-            if stopped.wait_for(|times| *times >= count).await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-    }
 }
 
 /// Runs the service until a signal arrives or it exits.

@@ -17,7 +17,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// HTTP client settings: the `ctl` section, with defaults from `restapi`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HttpClientSettings {
+pub(crate) struct HttpClientSettings {
     /// The user name and password sent with every request.
     pub credentials: Option<BasicCredentials>,
     /// The CA certificates to trust. If absent, those of the operating system are used.
@@ -36,7 +36,7 @@ pub struct HttpClientSettings {
 
 /// A user name and password for HTTP basic authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BasicCredentials {
+pub(crate) struct BasicCredentials {
     /// The user name.
     pub username: String,
     /// The password.
@@ -51,7 +51,7 @@ impl From<&BasicAuth> for BasicCredentials {
 
 impl BasicCredentials {
     /// Returns the value that follows `Basic ` in the `Authorization` header.
-    pub fn encoded(&self) -> String {
+    pub(crate) fn encoded(&self) -> String {
         STANDARD.encode(format!("{}:{}", self.username, self.password.expose()))
     }
 }
@@ -92,7 +92,7 @@ impl HttpClientSettings {
     /// # Errors
     ///
     /// Fails if the certificates, keys or credentials cannot be used.
-    pub fn client(&self) -> Result<reqwest::Client, HttpClientError> {
+    pub(crate) fn client(&self) -> Result<reqwest::Client, HttpClientError> {
         let mut headers = HeaderMap::new();
         if let Some(credentials) = &self.credentials {
             let mut value = HeaderValue::try_from(format!("Basic {}", credentials.encoded())).map_err(|_| HttpClientError::Credentials)?;
@@ -139,16 +139,17 @@ impl HttpClientSettings {
 }
 
 /// Returns the URL of `endpoint` on the server of `api_url`, or `None` if `api_url` is not a URL with a host.
-pub fn endpoint_url(api_url: &str, endpoint: &str) -> Option<String> {
+pub(crate) fn endpoint_url(api_url: &str, endpoint: &str) -> Option<String> {
     let mut url = reqwest::Url::parse(api_url).ok().filter(reqwest::Url::has_host)?;
-    url.set_path(endpoint);
-    url.set_query(None);
+    let (path, query) = endpoint.split_once('?').map_or((endpoint, None), |(path, query)| (path, Some(query)));
+    url.set_path(path);
+    url.set_query(query);
     url.set_fragment(None);
     Some(url.into())
 }
 
 /// Formats an error of the HTTP client with all its causes, but without the URL.
-pub fn explain(error: reqwest::Error) -> String {
+pub(crate) fn explain(error: reqwest::Error) -> String {
     let text = chain(&error.without_url());
     if !text.contains("invalid peer certificate") {
         return text;

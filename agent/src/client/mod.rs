@@ -1,4 +1,4 @@
 //! HTTP clients for the REST APIs of other members.
 
-pub mod http;
-pub mod peers;
+pub(crate) mod http;
+pub(crate) mod peers;

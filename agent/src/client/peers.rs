@@ -41,18 +41,18 @@ const MAX_BODY: usize = 4 << 20;
 
 /// Sends requests to the other agents at their published URLs.
 #[derive(Debug)]
-pub struct HttpPeers {
+pub(crate) struct HttpPeers {
     client: RwLock<reqwest::Client>,
 }
 
 impl HttpPeers {
     /// Creates an instance that sends its requests with `client`.
-    pub fn new(client: reqwest::Client) -> Self {
+    pub(crate) fn new(client: reqwest::Client) -> Self {
         Self { client: RwLock::new(client) }
     }
 
     /// Replaces the client for later requests.
-    pub fn replace(&self, client: reqwest::Client) {
+    pub(crate) fn replace(&self, client: reqwest::Client) {
         *self.client.write().unwrap_or_else(PoisonError::into_inner) = client;
     }
 

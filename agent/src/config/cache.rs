@@ -1,7 +1,7 @@
 //! `patroni.dynamic.json`: a copy of the dynamic configuration in the data directory, used if the store is wiped.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -37,13 +37,8 @@ pub(super) fn load(data_dir: &Path) -> io::Result<Option<Map<String, Value>>> {
 pub(super) fn store(data_dir: &Path, document: &Map<String, Value>) -> io::Result<()> {
     // As in PostgreSQL, the file is group-readable only if the data directory is.
     let group = fs::metadata(data_dir)?.permissions().mode() & 0o050 == 0o050;
-    let mut file = tempfile::Builder::new().prefix(FILE_NAME).tempfile_in(data_dir)?;
-    serde_json::to_writer(&mut file, document)?;
-    file.flush()?;
-    file.as_file().set_permissions(fs::Permissions::from_mode(if group { 0o640 } else { 0o600 }))?;
-    file.as_file().sync_all()?;
-    file.persist(path(data_dir)).map_err(|error| error.error)?;
-    fs::File::open(data_dir)?.sync_all()
+    let mode = fs::Permissions::from_mode(if group { 0o640 } else { 0o600 });
+    dcs_core::durable::replace(&path(data_dir), &serde_json::to_vec(document)?, |file| file.set_permissions(mode))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use ha_engine::postgres::cluster_wide::{CLUSTER_WIDE, find};
+use ha_engine::settings::cluster_wide::{CLUSTER_WIDE, find};
 use serde_json::{Map, Value};
 
 /// Returns the default values of the cluster-wide parameters.

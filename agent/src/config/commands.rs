@@ -17,12 +17,7 @@ use crate::console::prompt::{Console, StandardInput};
 
 /// Runs `--validate-config`: prints one line per finding on stderr. If there are none, returns status 0 and, if `print` is set, prints the
 /// merged local configuration on stdout.
-pub fn validate_config(path: Option<&Path>, environment: Environment, options: ValidateOptions, print: bool) -> ExitCode {
-    validate_config_with(crate::builtin_stores(), path, environment, options, print)
-}
-
-/// Like [`validate_config`], with the stores of `registry`.
-pub(crate) fn validate_config_with(
+pub(crate) fn validate_config(
     registry: Registry,
     path: Option<&Path>,
     environment: Environment,
@@ -48,7 +43,7 @@ pub(crate) fn validate_config_with(
 }
 
 /// Runs `--generate-sample-config`: writes the sample to `output`, or to stdout.
-pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) -> ExitCode {
+pub(crate) fn generate_sample_config(output: Option<&Path>, environment: &Environment) -> ExitCode {
     let environment = match with_effective_overrides(environment) {
         Ok(environment) => environment,
         Err(error) => return report_failure(&error.to_string()),
@@ -64,7 +59,7 @@ pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) 
 
 /// Runs `--generate-config`: writes a configuration for a running local server to `output`, or to stdout. `dsn` is the superuser's
 /// connection string.
-pub fn generate_config(output: Option<&Path>, dsn: Option<&str>, environment: &Environment) -> ExitCode {
+pub(crate) fn generate_config(output: Option<&Path>, dsn: Option<&str>, environment: &Environment) -> ExitCode {
     let environment = match with_effective_overrides(environment) {
         Ok(environment) => environment,
         Err(error) => return report_failure(&error.to_string()),

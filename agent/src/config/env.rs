@@ -15,9 +15,9 @@ use super::tree::{Mapping, Place, Source};
 use super::yaml::{self, SyntaxError};
 
 /// The prefix of all configuration variables.
-pub const PREFIX: &str = "PATRONI_";
+pub(crate) const PREFIX: &str = "PATRONI_";
 /// The variable that holds a whole configuration.
-pub const CONFIGURATION: &str = "PATRONI_CONFIGURATION";
+pub(crate) const CONFIGURATION: &str = "PATRONI_CONFIGURATION";
 
 const TOP_LEVEL: [&str; 6] = ["name", "namespace", "scope", "site", "thread_pool_size", "thread_stack_size"];
 const RENAMED: [(&str, &str); 3] = [("LOG_LEVEL", "LOGLEVEL"), ("LOG_FORMAT", "LOGFORMAT"), ("LOG_DATEFORMAT", "LOG_DATEFMT")];

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use ha_engine::postgres::words::quote;
+use ha_engine::settings::shell_words::quote;
 use ha_engine::settings::values;
 use serde_json::Value;
 

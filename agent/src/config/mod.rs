@@ -34,51 +34,36 @@ mod sections;
 mod security;
 mod source;
 mod spelling;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod stores;
+pub(crate) mod stores;
 mod tree;
 pub mod typed;
 mod validate;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod yaml;
+pub(crate) mod yaml;
 
-pub(crate) use self::commands::validate_config_with;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::commands::{generate_config, generate_sample_config, validate_config};
+pub(crate) use self::commands::{generate_config, generate_sample_config, validate_config};
 pub use self::env::Environment;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::env::{CONFIGURATION, PREFIX};
 pub use self::error::{ConfigError, KeyError, KeyPlace};
-pub(crate) use ha_engine::postgres::words::quote as quoted;
+pub(crate) use ha_engine::settings::shell_words::quote as quoted;
 
 pub(crate) use self::files::HERE_PLACEHOLDER;
 pub(crate) use self::generate::running::{LOCAL_PARAMETERS, RunningServer};
 pub use self::local::LocalConfig;
 pub(crate) use self::overrides::Override;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::reload::AgentSettings;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::sections::address::{NotAnAddress, split_host_port, url};
+pub(crate) use self::reload::AgentSettings;
 pub(crate) use self::sections::archiving::WRAPPER;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::sections::ctl::CtlSettings;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::sections::log::{DEFAULT_FORMAT, LogField, LogFile, LogFormat, LogLevel, LogSettings, control_tool_level};
+pub(crate) use self::sections::ctl::CtlSettings;
+pub(crate) use self::sections::log::{DEFAULT_FORMAT, LogField, LogFile, LogFormat, LogLevel, LogSettings, control_tool_level};
 pub(crate) use self::sections::operation::time_target;
 pub(crate) use self::sections::rest_api::RestTimeouts;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::sections::rest_api::{BasicAuth, RestApiSettings, RestListen, RestTls, ServerTokens, VerifyClient};
+#[cfg(test)]
+pub(crate) use self::sections::rest_api::RestTls;
+pub(crate) use self::sections::rest_api::{BasicAuth, RestApiSettings, RestListen, ServerTokens, VerifyClient};
 pub(crate) use self::sections::router::{Database, RouterSettings};
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::sections::store::{STORES, StoreSettings};
+pub(crate) use self::sections::store::{STORES, StoreSettings};
 pub(crate) use self::sections::volumes::VolumeSettings;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::source::Origin;
+pub(crate) use self::source::Origin;
 pub(crate) use self::source::unknown_keys_in;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::tree::{Content, Entry, Mapping, Node, Places, deep_equal};
+pub(crate) use self::tree::deep_equal;
 pub use self::tree::{Place, Source};
 pub(crate) use self::validate::STANDARD_MIN_TTL;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::validate::printed;
 pub use self::validate::{ValidateOptions, validate};

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use ha_engine::postgres::cluster_wide;
+use ha_engine::settings::cluster_wide;
 use ha_engine::settings::values;
 use serde_json::{Map, Value};
 

@@ -20,7 +20,7 @@ const RESTART_ONLY_POSTGRESQL_KEYS: [&str; 7] = ["name", "data_dir", "config_dir
 
 /// The settings of one agent. The engine reads them, and the agent reloads them.
 #[derive(Debug)]
-pub struct AgentSettings {
+pub(crate) struct AgentSettings {
     state: Mutex<State>,
     /// The initial dynamic configuration of a new cluster, with the effective timings.
     initial: Map<String, Value>,
@@ -49,7 +49,7 @@ impl AgentSettings {
     /// # Errors
     ///
     /// A key is missing, invalid or unsupported.
-    pub fn new(local: LocalConfig) -> Result<Self, ConfigError> {
+    pub(crate) fn new(local: LocalConfig) -> Result<Self, ConfigError> {
         // Log warnings first: a misspelled key often explains the error about a missing one.
         local.log_repeated_keys();
         log_warnings_and_notices(&local);
@@ -85,7 +85,7 @@ impl AgentSettings {
     }
 
     /// Returns the current local configuration, for the components outside the engine.
-    pub fn local(&self) -> Arc<LocalConfig> {
+    pub(crate) fn local(&self) -> Arc<LocalConfig> {
         Arc::clone(&self.lock().local)
     }
 

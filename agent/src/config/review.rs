@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use ha_engine::postgres::value::guc_text;
-use ha_engine::postgres::{catalog, cluster_wide};
+use ha_engine::postgres::catalog;
+use ha_engine::settings::cluster_wide;
+use ha_engine::settings::value::guc_text;
 use ha_engine::settings::{GlobalConfig, values};
 use serde_json::{Map, Value, json};
 

@@ -292,7 +292,7 @@ pub(super) fn join(prefix: &str, key: &str) -> String {
 }
 
 /// Compares mappings by key and everything else by text form (`2` equals `"2"`).
-pub fn deep_equal(left: &Value, right: &Value) -> bool {
+pub(crate) fn deep_equal(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Object(left), Value::Object(right)) => {
             left.len() == right.len() && left.iter().all(|(key, value)| right.get(key).is_some_and(|other| deep_equal(value, other)))

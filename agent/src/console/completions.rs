@@ -8,11 +8,11 @@ use clap::{Command, Subcommand, ValueHint};
 use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
-use ha_engine::decide::member::COMPATIBLE_VERSION;
+use ha_engine::decide::COMPATIBLE_VERSION;
 
 /// Commands that both programs have.
 #[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
-pub enum ForTheShell {
+pub(crate) enum ForTheShell {
     /// Print a shell completion script
     Completion {
         /// The shell to generate the script for
@@ -28,7 +28,7 @@ pub enum ForTheShell {
 
 /// An extra section of a manual page: terms and their descriptions.
 #[derive(Clone, Copy, Debug)]
-pub struct Section {
+pub(crate) struct Section {
     /// The heading, in capitals.
     pub heading: &'static str,
     /// Terms and their descriptions.
@@ -36,13 +36,13 @@ pub struct Section {
 }
 
 /// Returns the name under which the program was invoked: the file name in the `first` argument, or `default`.
-pub fn called(first: Option<&OsString>, default: &str) -> String {
+pub(crate) fn called(first: Option<&OsString>, default: &str) -> String {
     let name = first.and_then(|first| Path::new(first).file_name()).map(|name| name.to_string_lossy().into_owned());
     name.filter(|name| !name.is_empty()).unwrap_or_else(|| default.to_owned())
 }
 
 /// Returns the version string. Under Patroni's program names, it is the compatible Patroni version.
-pub fn version(name: &str) -> &'static str {
+pub(crate) fn version(name: &str) -> &'static str {
     match name {
         "patroni" | "patronictl" => COMPATIBLE_VERSION,
         _ => concat!(env!("CARGO_PKG_VERSION"), " (compatible with Patroni 4.1.6)"),
@@ -55,7 +55,7 @@ impl ForTheShell {
     /// # Errors
     ///
     /// A file in the directory cannot be written.
-    pub fn run(self, program: Command, name: &str, sections: &[Section]) -> io::Result<String> {
+    pub(crate) fn run(self, program: Command, name: &str, sections: &[Section]) -> io::Result<String> {
         let mut program = program.bin_name(name).display_name(name);
         program.build();
         match self {

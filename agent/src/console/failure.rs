@@ -4,7 +4,7 @@ use std::io;
 
 /// The reason why a command failed. [`Failure::exit_status`] and [`Failure::report`] are part of the interface.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// An error in the request, the cluster or the store, or a declined prompt.
     #[error("{0}")]
     Error(String),
@@ -18,6 +18,9 @@ pub enum Failure {
         /// The error message.
         message: String,
     },
+    /// A command has found its arguments invalid. The caller turns this into [`Failure::Usage`].
+    #[error("{0}")]
+    Misuse(String),
     /// The command line is empty. Holds the help text.
     #[error("no command given")]
     NothingAsked(String),
@@ -34,22 +37,22 @@ pub enum Failure {
 
 impl Failure {
     /// Creates an error with this message.
-    pub fn error(message: impl Into<String>) -> Self {
+    pub(crate) fn error(message: impl Into<String>) -> Self {
         Self::Error(message.into())
     }
 
     /// Returns the exit status of the program.
-    pub fn exit_status(&self) -> u8 {
+    pub(crate) fn exit_status(&self) -> u8 {
         match self {
-            Self::Usage { .. } | Self::NothingAsked(_) => 2,
+            Self::Usage { .. } | Self::Misuse(_) | Self::NothingAsked(_) => 2,
             _ => 1,
         }
     }
 
     /// Returns the text for standard error, if any.
-    pub fn report(&self) -> Option<String> {
+    pub(crate) fn report(&self) -> Option<String> {
         match self {
-            Self::Error(message) => Some(format!("Error: {message}\n")),
+            Self::Error(message) | Self::Misuse(message) => Some(format!("Error: {message}\n")),
             Self::Usage { usage, message, .. } if usage.is_empty() => Some(format!("Error: {message}\n")),
             Self::Usage { usage, command, message } => Some(format!("{usage}\nTry '{command} --help' for help.\n\nError: {message}\n")),
             Self::NothingAsked(help) => Some(help.clone()),

@@ -1,5 +1,5 @@
 //! Terminal input and output that both command lines share.
 
-pub mod completions;
-pub mod failure;
-pub mod prompt;
+pub(crate) mod completions;
+pub(crate) mod failure;
+pub(crate) mod prompt;

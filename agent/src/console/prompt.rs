@@ -15,7 +15,7 @@ use super::failure::Failure;
 
 /// The source of the user's answers to prompts.
 #[async_trait]
-pub trait Answers: Send {
+pub(crate) trait Answers: Send {
     /// Returns the next line without its line ending, or `None` at the end of input.
     async fn line(&mut self) -> io::Result<Option<String>>;
 
@@ -30,7 +30,7 @@ pub trait Answers: Send {
 
 /// Standard input, read on its own thread so that an interrupt can end a pending prompt.
 #[derive(Debug, Default)]
-pub struct StandardInput;
+pub(crate) struct StandardInput;
 
 #[async_trait]
 impl Answers for StandardInput {
@@ -88,7 +88,7 @@ async fn read_terminal_line(terminal: Arc<File>) -> io::Result<Option<String>> {
 }
 
 /// Standard output, and the source of answers to prompts.
-pub struct Console {
+pub(crate) struct Console {
     out: Box<dyn Write + Send>,
     /// The stream for secret prompts and progress lines. `None` sends them to `out`.
     stderr: Option<Box<dyn Write + Send>>,
@@ -101,18 +101,18 @@ pub struct Console {
 
 impl Console {
     /// Creates a console with the given output and source of answers.
-    pub fn new(out: Box<dyn Write + Send>, is_terminal: bool, answers: Box<dyn Answers>) -> Self {
+    pub(crate) fn new(out: Box<dyn Write + Send>, is_terminal: bool, answers: Box<dyn Answers>) -> Self {
         Self { out, stderr: None, is_terminal, answers, is_strict: false, has_refusal: false }
     }
 
     /// Creates a console on the standard streams.
-    pub fn standard() -> Self {
+    pub(crate) fn standard() -> Self {
         let is_terminal = io::stdout().is_terminal();
         Self { stderr: Some(Box::new(io::stderr())), ..Self::new(Box::new(io::stdout()), is_terminal, Box::new(StandardInput)) }
     }
 
     /// Whether the output is a terminal.
-    pub fn is_terminal(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         self.is_terminal
     }
 
@@ -121,7 +121,7 @@ impl Console {
     /// # Errors
     ///
     /// The output cannot be written.
-    pub fn line(&mut self, text: impl AsRef<str>) -> Result<(), Failure> {
+    pub(crate) fn line(&mut self, text: impl AsRef<str>) -> Result<(), Failure> {
         self.write(&format!("{}\n", text.as_ref()))
     }
 
@@ -155,7 +155,7 @@ impl Console {
     /// # Errors
     ///
     /// As for [`Console::line`].
-    pub fn write(&mut self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn write(&mut self, text: &str) -> Result<(), Failure> {
         self.out.write_all(text.as_bytes())?;
         Ok(self.out.flush()?)
     }
@@ -165,7 +165,7 @@ impl Console {
     /// # Errors
     ///
     /// As for [`Console::line`].
-    pub fn clear(&mut self) -> Result<(), Failure> {
+    pub(crate) fn clear(&mut self) -> Result<(), Failure> {
         if self.is_terminal { self.write("\x1b[2J\x1b[1;1H") } else { Ok(()) }
     }
 
@@ -174,7 +174,7 @@ impl Console {
     /// # Errors
     ///
     /// [`Failure::Aborted`] at the end of input.
-    pub async fn ask(&mut self, question: &str, default: Option<&str>) -> Result<String, Failure> {
+    pub(crate) async fn ask(&mut self, question: &str, default: Option<&str>) -> Result<String, Failure> {
         let prompt = match default {
             Some(default) => format!("{question} [{default}]: "),
             None => format!("{question}: "),
@@ -195,7 +195,7 @@ impl Console {
     /// # Errors
     ///
     /// As for [`Console::ask`].
-    pub async fn ask_secret(&mut self, question: &str) -> Result<String, Failure> {
+    pub(crate) async fn ask_secret(&mut self, question: &str) -> Result<String, Failure> {
         loop {
             let answer = self.unseen_answer(&format!("{question}: ")).await?;
             if !answer.is_empty() {
@@ -209,7 +209,7 @@ impl Console {
     /// # Errors
     ///
     /// As for [`Console::ask`].
-    pub async fn unseen_answer(&mut self, prompt: &str) -> Result<String, Failure> {
+    pub(crate) async fn unseen_answer(&mut self, prompt: &str) -> Result<String, Failure> {
         let echo_guard = self.answers.terminal().and_then(EchoGuard::disable_echo);
         self.write_stderr(prompt)?;
         let Some(echo_guard) = echo_guard else { return self.next_answer().await };
@@ -244,7 +244,7 @@ impl Console {
     /// # Errors
     ///
     /// As for [`Console::ask`].
-    pub async fn ask_number(&mut self, question: &str) -> Result<u32, Failure> {
+    pub(crate) async fn ask_number(&mut self, question: &str) -> Result<u32, Failure> {
         loop {
             let answer = self.ask(question, None).await?;
             match answer.trim().parse() {
@@ -259,7 +259,7 @@ impl Console {
     /// # Errors
     ///
     /// As for [`Console::ask`].
-    pub async fn confirm(&mut self, question: &str) -> Result<bool, Failure> {
+    pub(crate) async fn confirm(&mut self, question: &str) -> Result<bool, Failure> {
         let prompt = format!("{question} [y/N]: ");
         loop {
             match self.answer(&prompt).await?.trim().to_lowercase().as_str() {
@@ -275,7 +275,7 @@ impl Console {
     /// # Errors
     ///
     /// The input cannot be read, or is not valid UTF-8.
-    pub async fn rest_of_input(&mut self) -> io::Result<String> {
+    pub(crate) async fn rest_of_input(&mut self) -> io::Result<String> {
         self.answers.rest().await
     }
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::model::Member;
 use http::Method;
 use serde_json::Value;
 use tokio::time::error::Elapsed;
 
-use dcs_core::model::Member;
+use crate::client::http::endpoint_url;
 
 /// An agent's response, including error statuses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct Unreachable(pub String);
 
 /// The transport for requests to the agents of a cluster.
 #[async_trait]
-pub trait Agents: Send + Sync {
+pub(crate) trait Agents: Send + Sync {
     /// Sends one request and waits without a timeout: a restart or a switchover responds only when it is done.
     ///
     /// # Errors
@@ -49,7 +50,7 @@ pub(super) async fn get_within(agents: &dyn Agents, url: &str, limit: Duration) 
     tokio::time::timeout(limit, agents.call(Method::GET, url, None)).await
 }
 
-/// Applies a timeout to each `GET` request. Other requests get their timeout in `Session::send`, which reports it as `Unfinished`.
+/// Applies a timeout to each `GET` request. Other requests get their timeout in `Client::send`, which reports it as `Unfinished`.
 #[derive(Clone)]
 pub(super) struct WithTimeout {
     pub(super) agents: Arc<dyn Agents>,
@@ -78,13 +79,11 @@ impl Agents for WithTimeout {
 /// # Errors
 ///
 /// The member publishes no address, or one that is not a URL.
-pub fn url(member: &Member, endpoint: Option<&str>) -> Result<String, Unreachable> {
+pub(crate) fn url(member: &Member, endpoint: Option<&str>) -> Result<String, Unreachable> {
     let published = member.record.api_url.as_deref().filter(|url| !url.is_empty());
     let published = published.ok_or_else(|| Unreachable("it publishes no api_url".to_owned()))?;
     let Some(endpoint) = endpoint else { return Ok(published.to_owned()) };
-    let (scheme, rest) = published.split_once("://").ok_or_else(|| Unreachable(format!("`{published}` is not a URL")))?;
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    Ok(format!("{scheme}://{authority}/{endpoint}"))
+    endpoint_url(published, endpoint).ok_or_else(|| Unreachable(format!("`{published}` is not a URL")))
 }
 
 #[cfg(test)]

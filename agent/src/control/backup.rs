@@ -2,19 +2,22 @@
 
 use std::time::Duration;
 
-use ha_engine::operation::{Backup, BackupStatus, Expiry, RepositoryReport};
+use ha_engine::admin::{Backup, BackupStatus, Expiry, RepositoryReport};
 use serde_json::json;
 
+use super::client::Client;
 use super::error::{Error, ErrorKind};
 use super::operation::progress_interval;
-use super::session::Session;
 
 /// The interval between two requests for the result.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-impl Session<'_> {
-    /// Takes a backup that begins after this call. If the primary changes, the new primary repeats the backup.
-    pub(crate) async fn backup(self, progress: &mut (dyn FnMut(&str) + Send)) -> Result<Backup, Error> {
+impl Client {
+    /// Takes a backup on the primary, and passes lines of its output to `progress`. Fails with [`ErrorKind::Failed`] and the tool's error.
+    /// The client's timeout applies only while no backup runs. The agents continue if the future is dropped.
+    ///
+    /// The backup begins after this call. If the primary changes, the new primary repeats it.
+    pub async fn backup(&self, mut progress: impl FnMut(&str) + Send) -> Result<Backup, Error> {
         let id: u64 = self.post_operation("backup", json!({})).await?;
         let began = tokio::time::Instant::now();
         let mut wait = self.wait();
@@ -55,7 +58,7 @@ impl Session<'_> {
     }
 
     /// Returns the contents of the repository. This has no timeout, because the agent limits how long its read may stall.
-    pub(crate) async fn catalogue(self) -> Result<RepositoryReport, Error> {
+    pub(crate) async fn catalogue(&self) -> Result<RepositoryReport, Error> {
         loop {
             if let Some(report) = self.post_operation("catalogue", json!({})).await? {
                 return Ok(report);
@@ -64,7 +67,7 @@ impl Session<'_> {
     }
 
     /// Confirms `expiry`, and waits until its outdated backups have been deleted.
-    pub(crate) async fn expire(self, expiry: &Expiry) -> Result<(), Error> {
+    pub(crate) async fn expire(&self, expiry: &Expiry) -> Result<(), Error> {
         let () = self.post_operation("expire", json!(expiry)).await?;
         let mut wait = self.wait();
         let mut last_count = usize::MAX;

@@ -1,9 +1,10 @@
 //! Watches a cluster in a background task, because a failover request is in the store only briefly and the consumer may be busy.
 
+mod pacer;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,11 +16,12 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::pacer::{POLL_INTERVAL, Pacer};
 use super::agents::Agents;
+use super::client::Client;
 use super::error::{Error, ErrorKind};
 use super::journal;
-use super::pacer::{POLL_INTERVAL, Pacer};
-use super::session::{self, Cluster};
+use super::requests::{self};
 use super::topology::Topology;
 
 /// The timeout for reading the former leader's journal. That member may be dead, and the read delays the report.
@@ -82,18 +84,27 @@ pub enum Reason {
 
 type Item = Result<Change, Error>;
 
+impl Client {
+    /// Watches the cluster. The first item is the current topology, and each later item reports a change in some field.
+    ///
+    /// A slow consumer skips to the newest topology, and still gets the last 64 leader changes.
+    pub fn changes(&self) -> Changes {
+        Changes::start(self.clone())
+    }
+}
+
 /// The changes of a cluster, from [`Client::changes`](super::Client::changes). Dropping it ends the watch.
 pub struct Changes(BoxStream<'static, Item>);
 
 impl Changes {
-    pub(super) fn start(cluster: Cluster, agents: Arc<dyn Agents>) -> Self {
+    pub(super) fn start(cluster: Client) -> Self {
         let (backlog, unread) = watch::channel(VecDeque::new());
         let (running, ended) = watch::channel(());
         let queue = backlog.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = running.closed() => {}
-                () = watch_cluster(&cluster, &*agents, |item| backlog.send_modify(|items| enqueue(items, item))) => {}
+                () = watch_cluster(&cluster, |item| backlog.send_modify(|items| enqueue(items, item))) => {}
             }
         });
         let items = futures::stream::unfold((queue, unread, ended), |(queue, mut unread, mut ended)| async move {
@@ -146,7 +157,7 @@ fn enqueue(items: &mut VecDeque<Item>, item: Item) {
     }
 }
 
-async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(Item)) {
+async fn watch_cluster(cluster: &Client, report: impl Fn(Item)) {
     let mut pacer = Pacer::new(cluster);
     let mut last_topology: Option<Topology> = None;
     let mut failure: Option<ErrorKind> = None;
@@ -160,10 +171,12 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
                 let topology = Topology::of(view);
                 let old = last_leader.as_ref().map(|old| old.name.clone());
                 let change = match topology.leader.clone().filter(|new| Some(new) != old.as_ref() && last_topology.is_some()) {
-                    Some(new) => Some(LeaderChange { old, new, reason: reason_from_journal(agents, last_leader.as_ref(), expected).await }),
+                    Some(new) => {
+                        Some(LeaderChange { old, new, reason: reason_from_journal(&cluster.agents, last_leader.as_ref(), expected).await })
+                    }
                     None => None,
                 };
-                last_leader = session::leader(view).or(last_leader);
+                last_leader = requests::leader(view).or(last_leader);
                 expected = match requested(view, jiff::Timestamp::now()) {
                     Some(reason) => reason,
                     None if view.is_unlocked() => expected,
@@ -189,7 +202,7 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
 }
 
 /// Returns the loaded view, or an error if the store has no such cluster. An agent's own cluster exists even before its first key does.
-fn existing<'a>(cluster: &Cluster, loaded: &'a Result<ClusterView, Error>) -> Result<&'a ClusterView, Error> {
+fn existing<'a>(cluster: &Client, loaded: &'a Result<ClusterView, Error>) -> Result<&'a ClusterView, Error> {
     let view = loaded.as_ref().map_err(Error::clone)?;
     if cluster.engine.is_none() {
         cluster.check_exists(view)?;

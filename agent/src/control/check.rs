@@ -8,19 +8,32 @@ use ha_engine::decide::forecast::targets;
 use http::Method;
 
 use super::agents::Agents;
+use super::client::Client;
 use super::journal;
-use super::session::Cluster;
 use crate::certificates::Certificate;
-use crate::check::{self, Reply, Report, Severity, Survey};
+use crate::node::check::{self, Reply, Report, Severity, Survey};
 
 /// The timeout for reading the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Client {
+    /// Checks whether the cluster would survive the loss of its primary. An unreachable store or member is reported as a finding.
+    pub async fn check(&self) -> Report {
+        self.check_with(&[]).await
+    }
+
+    /// Checks the cluster, and the expiry of the client's `own_certificates`.
+    pub(crate) async fn check_with(&self, own_certificates: &[Certificate]) -> Report {
+        let cluster = std::future::ready(Ok(self.clone()));
+        report(&self.agents, &self.name, cluster, self.settings.citus, own_certificates, jiff::Timestamp::now).await
+    }
+}
 
 /// Checks the cluster `scope`. The members' probes begin while `cluster` is still being opened.
 pub(crate) async fn report(
     agents: &dyn Agents,
     scope: &str,
-    cluster: impl Future<Output = Result<Cluster, String>>,
+    cluster: impl Future<Output = Result<Client, String>>,
     is_citus: bool,
     own_certificates: &[Certificate],
     now: impl FnOnce() -> jiff::Timestamp,

@@ -1,34 +1,29 @@
-//! The public client. Each method runs one operation to completion.
+//! The client: how it is opened, and how it reads the store. The other modules of `control` each add a procedure.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::Timing;
-use dcs_core::model::MemberName;
+use dcs_core::model::ClusterView;
 use dcs_core::registry::{OpenError, Participant, Store, StoreConfig};
+use dcs_core::{Dcs, Deadline, Timing};
 use ha_engine::EngineHandle;
-use serde_json::{Value, json};
+use serde_json::json;
+use tokio::sync::watch;
 
 use super::agents::{Agents, WithTimeout};
-use super::changes::Changes;
-use super::config::Config;
 use super::error::{Error, ErrorKind};
-use super::handover::{Fallback, Handover, Kind, Request, Switchover};
-use super::members::{Reinitialize, Reloaded, Restart};
+use super::open;
 use super::rest_client::RestClient;
-use super::rolling::Step;
-use super::session::{Cluster, STEP_TIMEOUT, Session};
 use super::settings::Settings;
-use super::settle::OtherAgents;
 use super::topology::Topology;
-use super::{Assessment, Backup, Operation, OperationRequest, check, open};
-use crate::check::Report;
-use crate::client::peers::HttpPeers;
 use crate::config::typed::Tls;
 use crate::config::{ConfigError, Environment, LocalConfig};
+use crate::node::supervise::Agent;
+
+/// How long one step may take, unless the caller sets a timeout.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Observes and controls one cluster. Clones share the connections.
 ///
@@ -37,8 +32,22 @@ use crate::config::{ConfigError, Environment, LocalConfig};
 /// current step.
 #[derive(Clone)]
 pub struct Client {
-    cluster: Cluster,
-    agents: WithTimeout,
+    /// The cluster's name.
+    pub(crate) name: String,
+    /// The Citus group; `None` without Citus.
+    pub(crate) group: Option<u32>,
+    pub(super) dcs: Arc<dyn Dcs>,
+    pub(super) agents: WithTimeout,
+    pub(super) settings: Settings,
+    /// The limit of one request or wait. Without one, a request may take any time, as in `patronictl`, and progress restarts a wait.
+    pub(super) limit: Option<Duration>,
+    /// The engine that `dcs` belongs to, if any.
+    pub(super) engine: Option<EngineHandle>,
+    /// The last view that any clone has loaded while a [stream](super::Changes) was running. The watch of `dcs` reports neither the
+    /// changes that a load has already returned nor the client's own writes.
+    pub(super) last_view: watch::Sender<ClusterView>,
+    /// Keeps the store of `dcs` open.
+    pub(super) _store: Option<Store>,
 }
 
 /// The settings of a [`Client`], from [`Client::builder`].
@@ -46,8 +55,7 @@ pub struct Client {
 #[must_use = "call `open` to get the client"]
 pub struct ClientBuilder {
     config: Result<LocalConfig, Error>,
-    /// The wrapper keeps the builder `UnwindSafe`, which is part of the released API. The builder only moves the store.
-    shared_store: Option<AssertUnwindSafe<Store>>,
+    shared_store: Option<Store>,
 }
 
 impl ClientBuilder {
@@ -75,7 +83,7 @@ impl ClientBuilder {
 
     /// Uses a store that is already open, with its connections and its namespace, instead of opening one.
     pub fn shared_store(self, store: &Store) -> Self {
-        Self { shared_store: Some(AssertUnwindSafe(store.clone())), ..self }
+        Self { shared_store: Some(store.clone()), ..self }
     }
 
     /// Sets the credentials for the agents' REST API.
@@ -96,7 +104,7 @@ impl ClientBuilder {
     ///
     /// [`ErrorKind::Settings`].
     pub async fn open(self) -> Result<Client, Error> {
-        Client::open(&self.config?, self.shared_store.map(|store| store.0)).await
+        Client::open(&self.config?, self.shared_store).await
     }
 }
 
@@ -113,16 +121,6 @@ impl Client {
     /// [`ErrorKind::Settings`].
     pub async fn from_url(url: &str, scope: &str) -> Result<Self, Error> {
         Self::builder(scope).url(url).open().await
-    }
-
-    /// Opens the cluster `scope` in a store that is already open, such as one of [`Store::clusters`]. Agents that require credentials or
-    /// TLS need [`Client::builder`] and [`ClientBuilder::shared_store`].
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Settings`].
-    pub async fn from_store(store: &Store, scope: &str) -> Result<Self, Error> {
-        Self::builder(scope).shared_store(store).open().await
     }
 
     /// Opens the cluster of a node's or `quoratectl`'s configuration file. The `PATRONI_*` variables override the file.
@@ -169,19 +167,22 @@ impl Client {
                 (opened.dcs, opened.access.into_store())
             }
         };
-        let cluster = Cluster { _store: Some(store), ..Cluster::new(&scope, group, dcs, settings) };
-        Ok(Self::new(cluster, Arc::new(agents)))
+        Ok(Self { _store: Some(store), ..Self::new(&scope, group, dcs, settings, Arc::new(agents)) }.with_timeout(STEP_TIMEOUT))
     }
 
-    pub(crate) fn of_agent(engine: EngineHandle, peers: Arc<HttpPeers>) -> Self {
-        let (node, dcs) = (Arc::clone(&engine.snapshot().settings), Arc::clone(engine.dcs()));
-        let settings = Settings { servers: dcs.store_name().to_owned(), ..Settings::default() };
-        let cluster = Cluster { engine: Some(engine), ..Cluster::new(&node.scope, None, dcs, settings) };
-        Self::new(cluster, Arc::new(RestClient::of_agent(peers, node.api_url.clone())))
-    }
-
-    pub(crate) fn new(cluster: Cluster, agents: Arc<dyn Agents>) -> Self {
-        Self { cluster, agents: WithTimeout { agents, timeout: STEP_TIMEOUT } }
+    /// Creates a client without a timeout.
+    pub(crate) fn new(name: &str, group: Option<u32>, dcs: Arc<dyn Dcs>, settings: Settings, agents: Arc<dyn Agents>) -> Self {
+        Self {
+            name: name.to_owned(),
+            group,
+            dcs,
+            agents: WithTimeout { agents, timeout: Duration::MAX },
+            settings,
+            limit: None,
+            engine: None,
+            last_view: watch::Sender::default(),
+            _store: None,
+        }
     }
 
     /// Sets the timeout of each wait and each request, to an agent or to the store. The default is 10 minutes. A store request also times
@@ -191,168 +192,92 @@ impl Client {
     /// response.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
-        Self { cluster: Cluster { timeout, ..self.cluster }, agents: WithTimeout { timeout, ..self.agents } }
+        Self { limit: Some(timeout), agents: WithTimeout { timeout, ..self.agents }, ..self }
     }
 
-    pub(crate) fn session(&self) -> Session<'_> {
-        Session { cluster: &self.cluster, agents: &self.agents, limit: Some(self.agents.timeout) }
+    /// Lets a request take any time, and a wait as long as it makes progress.
+    pub(crate) fn without_timeout(self) -> Self {
+        Self { limit: None, ..self.with_timeout(Duration::MAX) }
     }
 
     /// Returns the members and their roles.
     pub async fn topology(&self) -> Result<Topology, Error> {
-        Ok(Topology::of(&self.cluster.existing_view().await?))
+        Ok(Topology::of(&self.existing_view().await?))
     }
 
-    /// Watches the cluster. The first item is the current topology, and each later item reports a change in some field.
-    ///
-    /// A slow consumer skips to the newest topology, and still gets the last 64 leader changes.
-    pub fn changes(&self) -> Changes {
-        Changes::start(self.cluster.clone(), Arc::new(self.agents.clone()))
+    /// Returns the Citus groups that the store has.
+    pub(crate) async fn groups(&self) -> Result<std::collections::BTreeSet<u32>, Error> {
+        self.dcs.groups(self.deadline()).await.map_err(|error| self.store_error(&error))
     }
 
-    /// Switches over, and waits until the new leader accepts writes. If the leader's agent is unreachable, writes the request to the store.
-    pub async fn switchover(&self, switchover: Switchover) -> Result<Handover, Error> {
-        let Switchover { leader, candidate, site } = switchover;
-        self.session().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Fallback::Store).await
+    /// Deletes every key of the cluster.
+    pub(crate) async fn remove_cluster(&self) -> Result<(), Error> {
+        self.dcs.delete_cluster(self.deadline()).await.map_err(|error| self.store_error(&error))
     }
 
-    /// Promotes `candidate`, with or without a current leader. In a synchronous mode it must be a synchronous standby.
-    pub async fn failover(&self, candidate: &str) -> Result<Handover, Error> {
-        self.promote(candidate, Fallback::Store).await
+    /// Returns the deadline for one store operation.
+    pub(super) fn deadline(&self) -> Deadline {
+        Deadline::after(self.settings.patience().min(self.agents.timeout))
     }
 
-    /// Like [`Client::failover`], even if that loses acknowledged commits.
-    pub async fn force_failover(&self, candidate: &str) -> Result<Handover, Error> {
-        self.promote(candidate, Fallback::DataLoss).await
+    pub(crate) async fn view(&self) -> Result<ClusterView, Error> {
+        self.view_by(self.deadline()).await
     }
 
-    async fn promote(&self, candidate: &str, latitude: Fallback) -> Result<Handover, Error> {
-        let request = Request { kind: Kind::Failover, leader: None, candidate: Some(candidate.to_owned()), site: None, at: None };
-        self.session().hand_over(request, latitude).await
+    /// Returns the view, or an error if the store has no cluster of this name.
+    pub(crate) async fn existing_view(&self) -> Result<ClusterView, Error> {
+        let view = self.view().await?;
+        self.check_exists(&view)?;
+        Ok(view)
     }
 
-    /// Restarts the server of `member`, and waits until it runs.
-    pub async fn restart(&self, member: &str, restart: Restart) -> Result<(), Error> {
-        let session = self.session();
-        let names = [member.to_owned()];
-        let member = session.member(member).await?;
-        if restart.pending {
-            session.settle_config(&names, OtherAgents::before_pending_restart(std::slice::from_ref(&member))).await?;
+    /// Fails if `view` has none of the keys that only a cluster has. A plain leader election with the same name has only a leader key.
+    pub(crate) fn check_exists(&self, view: &ClusterView) -> Result<(), Error> {
+        if view.initialize.is_some() || view.config.is_some() || !view.members.is_empty() {
+            return Ok(());
         }
-        session.restart(&member, &restart).await?;
-        session.await_member_keys(&names).await;
-        Ok(())
+        Err(Error::new(ErrorKind::NoCluster, format!("the store has no cluster `{}`; check the scope and the namespace", self.name)))
     }
 
-    /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
-    ///
-    /// It first waits until the members have applied the current configuration. It refuses with `Invalid` if the first preflight fails.
-    /// After a step has begun, or if a member is in the state `start failed`, the error kind is `Failed`.
-    pub async fn rolling_restart(&self, restart: Restart, mut progress: impl FnMut(Step) + Send) -> Result<MemberName, Error> {
-        let report = |step| {
-            progress(step);
-            Ok(())
+    pub(crate) async fn view_by(&self, deadline: Deadline) -> Result<ClusterView, Error> {
+        let view = self.view_unpublished(deadline).await?;
+        if self.last_view.receiver_count() > 0 {
+            self.last_view.send_replace(view.clone());
+        }
+        Ok(view)
+    }
+
+    /// Loads the view without passing it to the streams.
+    pub(super) async fn view_unpublished(&self, deadline: Deadline) -> Result<ClusterView, Error> {
+        let view = match &self.engine {
+            Some(engine) => engine.load_view(deadline).await,
+            None => self.dcs.load(deadline).await,
         };
-        let leader = self.session().rolling_restart(self.cluster.existing_view().await?, restart, report).await?;
-        self.session().await_member_keys(&[]).await;
-        Ok(leader)
+        view.map_err(|error| self.store_error(&error))
     }
 
-    /// Replaces the data of the replica `member` with a new copy, and waits until its server runs. The copy itself has no time limit.
-    pub async fn reinitialize(&self, member: &str, options: Reinitialize) -> Result<(), Error> {
-        self.session().reinitialize(&self.session().member(member).await?, options).await?;
-        self.session().await_member_keys(&[member.to_owned()]).await;
-        Ok(())
+    /// Wakes the engine after a write, because its watch does not report the writes of its own client.
+    pub(super) fn wake_engine(&self) {
+        self.engine.iter().for_each(EngineHandle::wake);
     }
 
-    /// Makes the agent of `member` reload its files. Fails with [`ErrorKind::Invalid`] if the agent cannot apply them.
-    pub async fn reload(&self, member: &str) -> Result<Reloaded, Error> {
-        self.session().reload(&self.session().member(member).await?, true).await
+    pub(super) fn store_error(&self, error: &dcs_core::Error) -> Error {
+        Error::new(ErrorKind::Store, format!("cluster {}: {} ({})", self.name, error.chain(), self.settings.servers))
     }
+}
 
-    /// Enters maintenance mode, and waits until the members have applied it.
-    pub async fn pause(&self) -> Result<(), Error> {
-        self.set_pause(true).await
-    }
-
-    /// Leaves maintenance mode, and waits until the members have applied that.
-    pub async fn resume(&self) -> Result<(), Error> {
-        self.set_pause(false).await
-    }
-
-    async fn set_pause(&self, pause: bool) -> Result<(), Error> {
-        let view = self.cluster.existing_view().await?;
-        self.session().request_pause(&view, pause).await?;
-        self.session().await_pause(&view, pause).await
-    }
-
-    /// Returns the dynamic configuration.
-    pub async fn config(&self) -> Result<Config, Error> {
-        self.session().config().await
-    }
-
-    /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Returns when the running
-    /// members have applied it.
-    ///
-    /// If the patch changes `postgresql`, each member's server validates it first, except under Patroni. The members then have 30 seconds
-    /// plus twice `loop_wait` to apply it.
-    ///
-    /// # Errors
-    ///
-    /// Nothing is stored after [`ErrorKind::Conflict`] (the configuration has changed), [`ErrorKind::Invalid`] (the agents would not use a
-    /// value as written), and [`ErrorKind::Unauthorized`] or [`ErrorKind::Unreachable`] (PostgreSQL could not validate the change). After
-    /// [`ErrorKind::Unfinished`] the patch is stored, and a member is late, has rejected it, or defers it during an upgrade or restore.
-    pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
-        self.session().patch_config(base, patch).await
-    }
-
-    /// Takes a backup on the primary, and passes lines of its output to `progress`. Fails with [`ErrorKind::Failed`] and the tool's error.
-    /// The client's timeout applies only while no backup runs. The agents continue if the future is dropped.
-    pub async fn backup(&self, mut progress: impl FnMut(&str) + Send) -> Result<Backup, Error> {
-        self.session().backup(&mut progress).await
-    }
-
-    /// Returns the current or last major upgrade, restore or rehearsal.
-    pub async fn operation(&self) -> Result<Option<Operation>, Error> {
-        let (view, operation) = self.session().operation().await?;
-        if operation.is_none() {
-            self.cluster.check_exists(&view)?;
-        }
-        Ok(operation)
-    }
-
-    /// Runs the checks of `request` on every member, and changes nothing. An upgrade is rehearsed on a copy of the schema.
-    pub async fn check_operation(&self, request: &OperationRequest) -> Result<Assessment, Error> {
-        self.session().check_operation(request).await
-    }
-
-    /// Starts an operation, or resumes the one with the same request, and waits until it is at least [ready](super::Phase::Ready). The
-    /// cluster stays in service, and keeps its old data after [`ErrorKind::Failed`]. A restore that has finished is run again.
-    pub async fn prepare_operation(&self, request: &OperationRequest) -> Result<Operation, Error> {
-        self.session().prepare_operation(request, &mut |_| ()).await
-    }
-
-    /// Cuts over, and waits until the members are back in service. The agents continue if the future is dropped. The client's timeout
-    /// applies to each phase, except those that depend on the size of the data.
-    pub async fn complete_operation(&self, prepared: &Operation, mut progress: impl FnMut(&Operation) + Send) -> Result<Operation, Error> {
-        self.cluster.existing_view().await?;
-        self.session().complete_operation(prepared, &mut progress).await
-    }
-
-    /// Rolls `operation` back. Fails with [`ErrorKind::Conflict`] once it has been committed.
-    pub async fn abort_operation(&self, operation: &Operation) -> Result<(), Error> {
-        self.session().abort_operation(operation).await
-    }
-
-    /// Checks whether the cluster would survive the loss of its primary. An unreachable store or member is reported as a finding.
-    pub async fn check(&self) -> Report {
-        let (cluster, is_citus) = (std::future::ready(Ok(self.cluster.clone())), self.cluster.settings.citus);
-        check::report(&self.agents, &self.cluster.name, cluster, is_citus, &[], jiff::Timestamp::now).await
+impl Agent {
+    /// Returns a client that controls this agent's cluster, with the agent's store and credentials. It does not keep the agent running.
+    pub fn client(&self) -> Client {
+        let (node, dcs) = (Arc::clone(&self.engine.snapshot().settings), Arc::clone(self.engine.dcs()));
+        let settings = Settings { servers: dcs.store_name().to_owned(), ..Settings::default() };
+        let agents = Arc::new(RestClient::of_agent(Arc::clone(&self.peers), node.api_url.clone()));
+        Client { engine: Some(self.engine.clone()), ..Client::new(&node.scope, None, dcs, settings, agents) }.with_timeout(STEP_TIMEOUT)
     }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("cluster", &self.cluster.name).finish_non_exhaustive()
+        f.debug_struct("Client").field("cluster", &self.name).finish_non_exhaustive()
     }
 }

@@ -5,14 +5,20 @@ use std::time::Duration;
 use dcs_core::model::{Member, Role, ScheduledTime, ServerState};
 use http::Method;
 use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
 
+use super::agents::Answer;
+use super::client::{Client, STEP_TIMEOUT};
 use super::error::{Error, ErrorKind};
-use super::session::{POLL_INTERVAL, Session};
+use super::requests::POLL_INTERVAL;
+use super::settle::OtherAgents;
 use crate::format::status_json::Status;
 
 /// A member that spends this long without data and without a running copy has failed to clone. After a successful copy, a member is in
 /// that state only briefly.
 const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a client without a timeout waits for a member that does not respond. Its agent may be restarting.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The conditions of a restart. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,7 +74,7 @@ impl Reinitialize {
 pub enum Reloaded {
     /// The agent has applied its files.
     Applied,
-    /// The agent will reload its files, but does not report the result, because it is Patroni or an older Quorate.
+    /// The agent will reload its files, but does not report the result, because it is Patroni.
     Scheduled,
 }
 
@@ -86,7 +92,7 @@ pub(crate) fn version_number(version: &str) -> Result<u64, Error> {
 
 /// A member's progress towards running its new server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+enum Progress {
     Running,
     /// The member is copying the data, which has no time limit.
     Copying,
@@ -98,7 +104,7 @@ pub(crate) enum Progress {
 
 /// Evaluates the successive statuses of a member that restarts or reinitializes its server.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NewServer {
+struct NewServer {
     /// The start time of the server that must be replaced.
     former_start: Option<Value>,
     /// Whether a failed start may still be that of the former server.
@@ -108,13 +114,13 @@ pub(crate) struct NewServer {
 
 impl NewServer {
     /// Creates the tracker for a reinitialization. `before` is the member's status before the request.
-    pub(crate) fn replacing(before: &Value) -> Self {
+    fn replacing(before: &Value) -> Self {
         let former_start = Some(before["postmaster_start_time"].clone()).filter(|time| !time.is_null());
         Self { former_start, may_show_former_failure: Status(before).has_failed_to_start(), without_data: Duration::ZERO }
     }
 
     /// Evaluates the next `status`, which was requested `interval` after the previous one.
-    pub(crate) fn observe(&mut self, status: &Value, interval: Duration) -> Progress {
+    fn observe(&mut self, status: &Value, interval: Duration) -> Progress {
         let state = Status(status).state().parse();
         if matches!(state, Ok(ServerState::CreatingReplica)) {
             self.may_show_former_failure = false;
@@ -142,19 +148,58 @@ impl NewServer {
     }
 }
 
-impl Session<'_> {
-    pub(super) async fn member(self, name: &str) -> Result<Member, Error> {
-        let unknown = || Error::new(ErrorKind::UnknownMember, format!("{name} is not a member of cluster {}", self.cluster.name));
-        self.cluster.existing_view().await?.member(&name.into()).cloned().ok_or_else(unknown)
+/// A member that is expected to run a new server.
+pub(crate) struct AwaitedServer {
+    pub(crate) member: Member,
+    server: NewServer,
+    responded_at: Instant,
+    /// When the member was last seen in a step whose duration depends on the data size.
+    progressed_at: Instant,
+}
+
+impl AwaitedServer {
+    /// `before` is the member's status before the request, or `Null` if the former server has already stopped.
+    pub(crate) fn new(member: Member, before: &Value) -> Self {
+        Self { member, server: NewServer::replacing(before), responded_at: Instant::now(), progressed_at: Instant::now() }
+    }
+}
+
+impl Client {
+    /// Restarts the server of `member`, and waits until it runs.
+    pub async fn restart(&self, member: &str, restart: Restart) -> Result<(), Error> {
+        let names = [member.to_owned()];
+        let member = self.member(member).await?;
+        if restart.pending {
+            self.settle_config(&names, OtherAgents::before_pending_restart(std::slice::from_ref(&member))).await?;
+        }
+        self.restart_member(&member, &restart).await?;
+        self.await_member_keys(&names).await;
+        Ok(())
+    }
+
+    /// Replaces the data of the replica `member` with a new copy, and waits until its server runs. The copy itself has no time limit.
+    pub async fn reinitialize(&self, member: &str, options: Reinitialize) -> Result<(), Error> {
+        let names = [member.to_owned()];
+        let member = self.member(member).await?;
+        let before = self.status(&member).await?;
+        self.request_reinitialize(&member, options).await?;
+        self.await_server(AwaitedServer::new(member, &before)).await?;
+        self.await_member_keys(&names).await;
+        Ok(())
+    }
+
+    /// Makes the agent of `member` reload its files. Fails with [`ErrorKind::Invalid`] if the agent cannot apply them.
+    pub async fn reload(&self, member: &str) -> Result<Reloaded, Error> {
+        self.request_reload(&self.member(member).await?, true).await
+    }
+
+    pub(super) async fn member(&self, name: &str) -> Result<Member, Error> {
+        let unknown = || Error::new(ErrorKind::UnknownMember, format!("{name} is not a member of cluster {}", self.name));
+        self.existing_view().await?.member(&name.into()).cloned().ok_or_else(unknown)
     }
 
     /// Requests a restart, and returns the response.
-    pub(crate) async fn request_restart(
-        self,
-        member: &Member,
-        restart: &Restart,
-        at: Option<ScheduledTime>,
-    ) -> Result<super::agents::Answer, Error> {
+    pub(crate) async fn request_restart(&self, member: &Member, restart: &Restart, at: Option<ScheduledTime>) -> Result<Answer, Error> {
         let fields = [
             ("restart_pending", json!(restart.pending.then_some(true))),
             ("postgres_version", json!(restart.older_than)),
@@ -167,52 +212,70 @@ impl Session<'_> {
     }
 
     /// Restarts the member's server and waits until it runs.
-    pub(super) async fn restart(self, member: &Member, restart: &Restart) -> Result<(), Error> {
+    pub(super) async fn restart_member(&self, member: &Member, restart: &Restart) -> Result<(), Error> {
         match self.request_restart(member, restart, None).await {
             Err(error) if error.kind == ErrorKind::Unfinished && error.status.is_some() => {
-                self.await_server(member, NewServer::default()).await
+                self.await_server(AwaitedServer::new(member.clone(), &Value::Null)).await
             }
             outcome => outcome.map(drop),
         }
     }
 
-    pub(crate) async fn request_reinitialize(self, member: &Member, options: Reinitialize) -> Result<(), Error> {
+    pub(crate) async fn request_reinitialize(&self, member: &Member, options: Reinitialize) -> Result<(), Error> {
         let body = json!({ "force": options.force, "from_leader": options.from_leader });
         self.send(member, Method::POST, "reinitialize", Some(&body)).await.map(drop)
     }
 
-    /// Reinitializes the member and waits until its new server runs.
-    pub(super) async fn reinitialize(self, member: &Member, options: Reinitialize) -> Result<(), Error> {
-        let before = self.status(member).await?;
-        self.request_reinitialize(member, options).await?;
-        self.await_server(member, NewServer::replacing(&before)).await
+    /// Waits until the member runs its new server.
+    async fn await_server(&self, mut awaited: AwaitedServer) -> Result<(), Error> {
+        let name = awaited.member.name.clone();
+        let named = |error: Error| Error { message: format!("{name}: {}", error.message), ..error };
+        while !self.poll_server(&mut awaited, POLL_INTERVAL).await.map_err(named)? {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
-    /// Waits until the member runs its new server. A running copy has no time limit.
-    async fn await_server(self, member: &Member, mut server: NewServer) -> Result<(), Error> {
-        let name = &member.name;
-        let mut wait = self.wait();
-        loop {
-            let status = match self.status(member).await {
-                Ok(status) => status,
-                // Its agent may be restarting.
-                Err(error) => {
-                    wait.sleep_or_fail(error).await?;
-                    continue;
-                }
-            };
-            match server.observe(&status, POLL_INTERVAL) {
-                Progress::Running => return Ok(()),
-                Progress::Copying => wait = self.wait(),
-                Progress::Working | Progress::Waiting => {}
-                Progress::Failed(problem) => return Err(Error::new(ErrorKind::Failed, format!("{name} {problem}"))),
+    /// Returns whether the member runs its new server, or the reason to stop waiting for it. `interval` is the time between two calls.
+    ///
+    /// A running copy has no time limit. Unless the client has a timeout, neither has a shutdown or WAL replay.
+    pub(crate) async fn poll_server(&self, awaited: &mut AwaitedServer, interval: Duration) -> Result<bool, Error> {
+        let is_overdue = awaited.progressed_at.elapsed() >= self.limit.unwrap_or(STEP_TIMEOUT);
+        let status = match self.status(&awaited.member).await {
+            Ok(status) => status,
+            Err(error) => {
+                let has_timed_out = if self.limit.is_some() { is_overdue } else { awaited.responded_at.elapsed() >= UNREACHABLE_TIMEOUT };
+                return if has_timed_out { Err(Error::new(ErrorKind::Unfinished, error.message)) } else { Ok(false) };
             }
-            wait.sleep_or_fail(format!("{name} is in the state `{}`", Status(&status).state())).await?;
+        };
+        awaited.responded_at = Instant::now();
+        match awaited.server.observe(&status, interval) {
+            Progress::Running => return Ok(true),
+            Progress::Failed(problem) => return Err(Error::new(ErrorKind::Failed, format!("it {problem}"))),
+            Progress::Copying => awaited.progressed_at = Instant::now(),
+            Progress::Working if self.limit.is_none() => awaited.progressed_at = Instant::now(),
+            Progress::Working | Progress::Waiting if is_overdue => {
+                let problem = format!("it has no new server, and is in the state `{}`; read its log", Status(&status).state());
+                return Err(Error::new(ErrorKind::Unfinished, problem));
+            }
+            Progress::Working | Progress::Waiting => {}
         }
+        Ok(false)
+    }
+
+    /// Discards the member's scheduled restart.
+    pub(crate) async fn flush_restart(&self, member: &Member) -> Result<(), Error> {
+        let response = self.call(member, Method::DELETE, Some("restart"), None).await?;
+        if response.status < 400 { Ok(()) } else { Err(response.into()) }
+    }
+
+    /// Returns the member's response to a request for its published URL.
+    pub(crate) async fn published_status(&self, member: &Member) -> Result<Answer, Error> {
+        self.call(member, Method::GET, None, None).await
     }
 
     /// Makes the member's agent reload its files. With `wait`, an agent that supports it reports the result.
-    pub(crate) async fn reload(self, member: &Member, wait: bool) -> Result<Reloaded, Error> {
+    pub(crate) async fn request_reload(&self, member: &Member, wait: bool) -> Result<Reloaded, Error> {
         let response = self.send(member, Method::POST, if wait { "reload?wait=true" } else { "reload" }, None).await?;
         Ok(if response.status == 202 { Reloaded::Scheduled } else { Reloaded::Applied })
     }

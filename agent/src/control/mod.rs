@@ -12,13 +12,12 @@
 //! # }
 //! ```
 
-// `Client` and `quoratectl` both run operations through `Session`. `Client` waits for the result; `quoratectl` adds prompts and output.
-
 pub(crate) mod agents;
 mod backup;
 mod changes;
 pub(crate) mod check;
 mod client;
+pub(crate) mod cluster_role;
 pub(crate) mod config;
 mod error;
 pub(crate) mod handover;
@@ -26,19 +25,22 @@ pub(crate) mod journal;
 pub(crate) mod members;
 pub(crate) mod open;
 mod operation;
-mod pacer;
 pub(crate) mod preflight;
+mod preparation;
+#[cfg(feature = "raft")]
+pub(crate) mod raft;
+pub(crate) mod requests;
 pub(crate) mod rest_client;
 pub(crate) mod rolling;
-pub(crate) mod session;
 pub(crate) mod settings;
 pub(crate) mod settle;
-pub(crate) mod stop_start;
+mod stop_start;
 #[cfg(test)]
 mod tests;
 mod topology;
+mod upgrade_agent;
 
-pub use ha_engine::operation::{Assessment, Backup, BackupReason, Operation, Phase, RecoveryTarget, Request as OperationRequest};
+pub use ha_engine::admin::{Assessment, Backup, BackupReason, Operation, Phase, RecoveryTarget, Request as OperationRequest};
 
 pub use self::changes::{Change, Changes, LeaderChange, Reason};
 pub use self::client::{Client, ClientBuilder};
@@ -48,4 +50,4 @@ pub use self::handover::{Handover, Switchover};
 pub use self::members::{Reinitialize, Reloaded, Restart};
 pub use self::rolling::Step;
 pub use self::topology::{Member, Role, Topology};
-pub use crate::check::{Failover, Finding, Loss, Report, Route, Severity, Tolerance};
+pub use crate::node::check::{Failover, Finding, Loss, Report, Route, Severity, Tolerance};

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState};
+use ha_engine::admin::{Assessment, FORMER_DATA, Operation, Phase, Request};
 use ha_engine::decide::observation::STREAMING;
-use ha_engine::operation::{Assessment, FORMER_DATA, Operation, Phase, Request};
 use ha_engine::settings::SyncMode;
 use http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::client::Client;
 use super::error::{Error, ErrorKind};
 use super::preflight::diagnostics;
-use super::session::{Session, Wait, leader_first};
+use super::requests::{Wait, leader_first};
 use crate::format::status_json::config_of;
 
 /// The timeout of a request that only reads or writes the operation's record.
@@ -34,27 +35,36 @@ const UNLOGGED_TABLES_EMPTIED: &str = "the unlogged tables were emptied, because
 /// Receives the operation at each change of its phase.
 pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
 
-impl Session<'_> {
+impl Client {
+    /// Returns the current or last major upgrade, restore or rehearsal.
+    pub async fn operation(&self) -> Result<Option<Operation>, Error> {
+        let (view, operation) = self.view_and_operation().await?;
+        if operation.is_none() {
+            self.check_exists(&view)?;
+        }
+        Ok(operation)
+    }
+
     /// Returns the view of the cluster, and its current or last operation.
-    pub(crate) async fn operation(self) -> Result<(ClusterView, Option<Operation>), Error> {
-        let loaded = self.cluster.dcs.load_with_operation(self.cluster.deadline()).await;
-        let (view, key) = loaded.map_err(|error| self.cluster.store_error(&error))?;
-        self.cluster.engine.iter().for_each(|engine| engine.wake_if_changed(&view));
+    pub(crate) async fn view_and_operation(&self) -> Result<(ClusterView, Option<Operation>), Error> {
+        let loaded = self.dcs.load_with_operation(self.deadline()).await;
+        let (view, key) = loaded.map_err(|error| self.store_error(&error))?;
+        self.engine.iter().for_each(|engine| engine.wake_if_changed(&view));
         Ok((view, Operation::read(&key).map_err(|message| Error::new(ErrorKind::Store, message))?))
     }
 
     /// Sends `POST /operation/{route}` to each agent in turn, leader first, until one accepts or refuses it. Each request is
     /// safe to repeat.
-    pub(super) async fn post_operation<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
-        let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST_TIMEOUT)), ..self } };
-        let mut failure = Error::new(ErrorKind::Unreachable, format!("no agent of cluster {} is running", self.cluster.name));
-        for member in leader_first(&self.cluster.existing_view().await?) {
+    pub(super) async fn post_operation<T: DeserializeOwned>(&self, route: &str, body: Value) -> Result<T, Error> {
+        let this = if route == "check" || self.limit.is_some() { self.clone() } else { self.at_most(REQUEST_TIMEOUT) };
+        let mut failure = Error::new(ErrorKind::Unreachable, format!("no agent of cluster {} is running", self.name));
+        for member in leader_first(&self.existing_view().await?) {
             failure = match this.send(&member, Method::POST, &format!("operation/{route}"), Some(&body)).await {
                 Ok(response) => {
                     return serde_json::from_str(&response.text).map_err(|error| Error::new(ErrorKind::Failed, error.to_string()));
                 }
                 Err(error) if error.kind == ErrorKind::Unsupported => {
-                    let message = format!("{} runs Patroni or an older agent; upgrade it to this version of Quorate first", member.name);
+                    let message = format!("{} runs Patroni; replace it with Quorate first", member.name);
                     return Err(Error { message, ..error });
                 }
                 Err(error) if error.is_refusal() => return Err(error),
@@ -64,19 +74,20 @@ impl Session<'_> {
         Err(failure)
     }
 
-    pub(crate) async fn check_operation(self, request: &Request) -> Result<Assessment, Error> {
+    /// Runs the checks of `request` on every member, and changes nothing. An upgrade is rehearsed on a copy of the schema.
+    pub async fn check_operation(&self, request: &Request) -> Result<Assessment, Error> {
         self.post_operation("check", json!(request)).await
     }
 
     /// Reports the progress of the leader's agent within a long step, at growing intervals. Never returns.
-    pub(crate) async fn follow_progress<T>(self, report: &(dyn Fn(&str) + Sync)) -> T {
-        let this = Self { limit: Some(PROGRESS_TIMEOUT), ..self };
+    pub(crate) async fn follow_progress<T>(&self, report: &(dyn Fn(&str) + Sync)) -> T {
+        let this = self.at_most(PROGRESS_TIMEOUT);
         let started = tokio::time::Instant::now();
         let mut last = None;
         loop {
             tokio::time::sleep(progress_interval(started.elapsed())).await;
-            // Errors are ignored: an older agent has no such route, and an operation survives the loss of an agent.
-            let Ok(view) = self.cluster.view().await else { continue };
+            // Errors are ignored: an operation survives the loss of an agent.
+            let Ok(view) = self.view().await else { continue };
             let Some(leader) = view.leader_member() else { continue };
             let Ok(response) = this.send(leader, Method::POST, "operation/progress", Some(&json!({}))).await else { continue };
             let current: Option<String> = serde_json::from_str(&response.text).unwrap_or_default();
@@ -85,9 +96,15 @@ impl Session<'_> {
         }
     }
 
-    /// Starts or resumes the operation, and returns it once it is prepared.
-    pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
-        let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) else {
+    /// Starts an operation, or resumes the one with the same request, and waits until it is at least [ready](super::Phase::Ready). The
+    /// cluster stays in service, and keeps its old data after [`ErrorKind::Failed`]. A restore that has finished is run again.
+    pub async fn prepare_operation(&self, request: &Request) -> Result<Operation, Error> {
+        self.prepare(request, &mut |_| ()).await
+    }
+
+    /// Starts or resumes the operation, reports its phases to `observer`, and returns it once it is prepared.
+    pub(crate) async fn prepare(&self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
+        let Some(last) = self.view_and_operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) else {
             return self.start_operation(request, observer).await;
         };
         // The operator has not seen the result of the last rollback. Wait for the members, because `start` requires them to be in service.
@@ -102,7 +119,7 @@ impl Session<'_> {
         Ok(operation)
     }
 
-    async fn start_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
+    async fn start_operation(&self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
         let operation: Operation = self.post_operation("start", json!(request)).await?;
         if operation.phase == Phase::Preparing {
             observer(&operation);
@@ -110,16 +127,18 @@ impl Session<'_> {
         self.watch(operation, Phase::Ready, observer).await
     }
 
-    /// Confirms `operation`, and returns it once every member whose agent runs is back in service.
-    pub(crate) async fn complete_operation(self, operation: &Operation, observer: Observer<'_>) -> Result<Operation, Error> {
-        let mut operation = operation.clone();
+    /// Cuts over, and waits until the members are back in service. The agents continue if the future is dropped. The client's timeout
+    /// applies to each phase, except those that depend on the size of the data.
+    pub async fn complete_operation(&self, prepared: &Operation, mut progress: impl FnMut(&Operation) + Send) -> Result<Operation, Error> {
+        self.existing_view().await?;
+        let mut operation = prepared.clone();
         if operation.phase == Phase::Ready {
             operation = self.post_operation("confirm", json!({"id": operation.id})).await?;
         }
         if !operation.phase.has_ended() {
-            observer(&operation);
+            progress(&operation);
         }
-        let operation = self.watch(operation, Phase::Done, observer).await?;
+        let operation = self.watch(operation, Phase::Done, &mut progress).await?;
         let unfinished = |error: Error| Error { message: format!("the {} has succeeded, but {error}", operation.request), ..error };
         let members = self.await_members(&operation, || self.wait()).await;
         let loss = self.unlogged_loss(&operation, &members).await.map_err(unfinished)?;
@@ -130,19 +149,19 @@ impl Session<'_> {
         Ok(operation)
     }
 
-    /// Rolls `operation` back, and waits for the members.
-    pub(crate) async fn abort_operation(self, operation: &Operation) -> Result<(), Error> {
+    /// Rolls `operation` back. Fails with [`ErrorKind::Conflict`] once it has been committed.
+    pub async fn abort_operation(&self, operation: &Operation) -> Result<(), Error> {
         let operation = self.post_operation("abort", json!({"id": operation.id})).await?;
         self.await_rollback(&operation).await
     }
 
     /// Waits until the operation has reached `goal`. A rollback is an error.
-    async fn watch(self, mut operation: Operation, goal: Phase, observer: Observer<'_>) -> Result<Operation, Error> {
+    async fn watch(&self, mut operation: Operation, goal: Phase, observer: Observer<'_>) -> Result<Operation, Error> {
         let mut wait = self.wait();
         while operation.phase < goal {
             wait.sleep_or_fail(format!("{operation}; run the command again to keep waiting")).await?;
             // With embedded Raft, a restart of an agent can interrupt the store.
-            let Ok((view, current)) = self.operation().await else { continue };
+            let Ok((view, current)) = self.view_and_operation().await else { continue };
             let current = match current.filter(|current| current.id >= operation.id) {
                 Some(current) if current.id == operation.id => current,
                 Some(other) => return Err(Error::new(ErrorKind::Conflict, format!("the {} has replaced it", other.request))),
@@ -173,7 +192,7 @@ impl Session<'_> {
 
     /// Waits for the members after a rollback, and fails with the problems that remain. The running agents have verified their old data by
     /// then.
-    async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
+    async fn await_rollback(&self, operation: &Operation) -> Result<(), Error> {
         let members = self.await_members(operation, || self.wait_at_most(ROLLBACK_TIMEOUT)).await;
         let loss = self.unlogged_loss(operation, &members).await?;
         let members = match (members, loss) {
@@ -189,8 +208,8 @@ impl Session<'_> {
     }
 
     /// Acknowledges the rollback once its result is known, and returns the damage that the agents have found in the old data.
-    async fn acknowledge_rollback(self, operation: &Operation) -> Result<Option<String>, Error> {
-        let Some(stored) = self.operation().await?.1.filter(|stored| stored.id == operation.id) else {
+    async fn acknowledge_rollback(&self, operation: &Operation) -> Result<Option<String>, Error> {
+        let Some(stored) = self.view_and_operation().await?.1.filter(|stored| stored.id == operation.id) else {
             return Err(Error::new(ErrorKind::Conflict, "another operation has replaced its record; read the agents' logs for its result"));
         };
         let problems = &stored.assessment.problems;
@@ -205,10 +224,10 @@ impl Session<'_> {
 
     /// Returns a note if the unlogged tables were emptied. Reads the store again only if the wait for `members` did not see the primary's
     /// timeline.
-    async fn unlogged_loss(self, operation: &Operation, members: &Result<Settled, Error>) -> Result<Option<&'static str>, Error> {
+    async fn unlogged_loss(&self, operation: &Operation, members: &Result<Settled, Error>) -> Result<Option<&'static str>, Error> {
         let mut is_emptied = members.as_ref().ok().and_then(|settled| settled.has_emptied_unlogged_tables);
         if is_emptied.is_none() {
-            let view = self.cluster.view().await?;
+            let view = self.view().await?;
             is_emptied = operation.has_emptied_unlogged_tables(&view);
         }
         Ok((is_emptied == Some(true)).then_some(UNLOGGED_TABLES_EMPTIED))
@@ -216,10 +235,10 @@ impl Session<'_> {
 
     /// Waits until the members are back in service. The timeout restarts while a member clones or stops: a clone has no time limit, and the
     /// agent monitors the progress of a shutdown.
-    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Settled, Error> {
+    async fn await_members(&self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Settled, Error> {
         let mut wait = new_wait();
         loop {
-            let reason = match self.operation().await {
+            let reason = match self.view_and_operation().await {
                 Ok((view, Some(current))) if current.id == operation.id => {
                     if view.members.iter().any(is_cloning_or_stopping) {
                         wait = new_wait();
@@ -241,13 +260,13 @@ impl Session<'_> {
 
     /// Returns the standbys that do not stream because of `recovery_min_apply_delay`. PostgreSQL starts its WAL receiver only after it has
     /// replayed the local WAL, and the local WAL of a new clone can contain a commit.
-    async fn delayed_standbys(self, view: &ClusterView) -> Vec<MemberName> {
+    async fn delayed_standbys(&self, view: &ClusterView) -> Vec<MemberName> {
         let is_detached = |member: &&Member| {
             member.record.is_running() && member.record.role() == Some(Role::Replica) && !streams(member) && !member.record.tags.nostream()
         };
         let mut delayed = Vec::new();
         for member in view.members.iter().filter(is_detached) {
-            if diagnostics(self.agents, member).await.is_some_and(|found| found.is_delaying_replay) {
+            if diagnostics(&self.agents, member).await.is_some_and(|found| found.is_delaying_replay) {
                 delayed.push(member.name.clone());
             }
         }

@@ -9,11 +9,11 @@ use http::Method;
 use serde_json::{Map, Value};
 
 use super::agents::{self, Agents, Answer};
+use super::client::Client;
 use super::error::{Error, ErrorKind};
-use super::session::Session;
-use crate::check::{Diagnostics, Finding};
 use crate::config::review::{self, Mistake};
 use crate::format::validation_json::Validation;
+use crate::node::check::{Diagnostics, Finding};
 
 /// The timeout of `GET /diagnostics`. A fresh diagnosis may have to wait for one that is in progress.
 const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,10 +30,10 @@ pub(crate) struct Review {
     pub(crate) trial_error: Option<Error>,
 }
 
-impl Session<'_> {
-    /// Fails with the first `obstacle` on any of `members`. Patroni and older agents report none.
-    pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
-        let responses = join_all(members.iter().map(|member| diagnostics(self.agents, member))).await;
+impl Client {
+    /// Fails with the first `obstacle` on any of `members`. Patroni reports none.
+    pub(crate) async fn preflight(&self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
+        let responses = join_all(members.iter().map(|member| diagnostics(&self.agents, member))).await;
         for (member, diagnostics) in members.iter().zip(responses) {
             let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), Diagnostics::start_check_skip_reason);
             untried.iter().for_each(|reason| tracing::warn!("{}: {}", member.name, printable(reason)));
@@ -45,7 +45,7 @@ impl Session<'_> {
     }
 
     /// Returns `error`, with PostgreSQL's reason appended if `member` cannot start.
-    pub(crate) async fn with_start_failure(self, member: &Member, error: Error) -> Error {
+    pub(crate) async fn with_start_failure(&self, member: &Member, error: Error) -> Error {
         match self.preflight(std::slice::from_ref(member), Diagnostics::restart_obstacle).await {
             Ok(()) => error,
             Err(reason) => Error { message: format!("{}; {}", error.message, reason.message), ..error },
@@ -53,10 +53,10 @@ impl Session<'_> {
     }
 
     /// Reviews `document`. If `with_servers` is set, each member's PostgreSQL validates it too.
-    pub(crate) async fn review(self, document: &Map<String, Value>, with_servers: bool) -> Result<Review, Error> {
-        let members = if with_servers { self.cluster.view().await?.members } else { Vec::new() };
-        let (session, body) = (self.at_most(VALIDATION_TIMEOUT), Value::Object(document.clone()));
-        let responses = join_all(members.iter().map(|member| session.send(member, Method::POST, "validate", Some(&body)))).await;
+    pub(crate) async fn review(&self, document: &Map<String, Value>, with_servers: bool) -> Result<Review, Error> {
+        let members = if with_servers { self.view().await?.members } else { Vec::new() };
+        let (client, body) = (self.at_most(VALIDATION_TIMEOUT), Value::Object(document.clone()));
+        let responses = join_all(members.iter().map(|member| client.send(member, Method::POST, "validate", Some(&body)))).await;
         let trial_error = trial_error(&members, &responses);
         let tried_by =
             members.iter().zip(&responses).filter(|(_, response)| response.is_ok()).map(|(member, _)| member.name.to_string()).collect();

@@ -8,19 +8,20 @@ use std::fmt;
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberName};
-use ha_engine::decide::forecast::{forecast_from, targets};
-use ha_engine::operation::FORMER_DATA;
+use ha_engine::admin::FORMER_DATA;
+use ha_engine::decide::forecast::{forecast, targets};
 use ha_engine::settings::cluster_wide::AT_LEAST_THE_PRIMARYS;
 use ha_engine::settings::values;
 
 use super::check::get;
+use super::client::{Client, STEP_TIMEOUT};
 use super::error::{Error, ErrorKind};
 use super::handover::{Fallback, Kind, Request};
 use super::members::{Restart, version_number};
-use super::session::{STEP_TIMEOUT, Session, Wait};
+use super::requests::Wait;
 use super::settle::OtherAgents;
-use crate::check::{self, Diagnostics, Responses};
 use crate::format::status_json::{Status, config_of};
+use crate::node::check::{self, Diagnostics, Responses};
 
 /// How long the cluster may take to be ready before the first step.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,20 +56,34 @@ pub(crate) fn first_leader(cluster: &str, view: &ClusterView) -> Result<Member, 
     view.leader_member().cloned().ok_or_else(|| Error::new(ErrorKind::NoLeader, format!("cluster {cluster} has no leader")))
 }
 
-impl Session<'_> {
+impl Client {
+    /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
+    ///
+    /// It first waits until the members have applied the current configuration. It refuses with `Invalid` if the first preflight fails.
+    /// After a step has begun, or if a member is in the state `start failed`, the error kind is `Failed`.
+    pub async fn rolling_restart(&self, restart: Restart, mut progress: impl FnMut(Step) + Send) -> Result<MemberName, Error> {
+        let report = |step| {
+            progress(step);
+            Ok(())
+        };
+        let leader = self.restart_in_turn(self.existing_view().await?, restart, report).await?;
+        self.await_member_keys(&[]).await;
+        Ok(leader)
+    }
+
     /// Restarts the members of `view`, and returns the leader at the end. An error from `progress` stops the run.
-    pub(crate) async fn rolling_restart(
-        self,
+    pub(crate) async fn restart_in_turn(
+        &self,
         view: ClusterView,
         restart: Restart,
         mut progress: impl FnMut(Step) -> Result<(), Error> + Send,
     ) -> Result<MemberName, Error> {
         let older_than = restart.older_than.as_deref().map(version_number).transpose()?;
-        let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP_TIMEOUT));
+        let (leader, limit) = (first_leader(&self.name, &view)?, self.limit.unwrap_or(STEP_TIMEOUT));
         let others = if restart.pending { OtherAgents::before_pending_restart(&view.members) } else { OtherAgents::Ignore };
         self.settle_config(&[], others).await?;
         let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
-        let plan = Plan { session: self, limit, members, leader, older_than, restart };
+        let plan = Plan { client: self, limit, members, leader, older_than, restart };
         Run { plan, progress: &mut progress, has_begun: false }.restart_all().await
     }
 }
@@ -80,8 +95,8 @@ struct Run<'a> {
 }
 
 struct Plan<'a> {
-    session: Session<'a>,
-    /// How long the standbys may take to catch up. Unless the session has a limit, this timeout restarts whenever they make progress.
+    client: &'a Client,
+    /// How long the standbys may take to catch up. Unless the client has a limit, this timeout restarts whenever they make progress.
     limit: Duration,
     /// The members at the start. All of them must return to service.
     members: Vec<Member>,
@@ -100,7 +115,7 @@ impl Run<'_> {
     async fn run_steps(&mut self) -> Result<MemberName, Error> {
         let mut statuses = self.plan.settle(READY_TIMEOUT.min(self.plan.limit)).await?;
         let due: Vec<Member> = self.plan.members.iter().filter(|member| self.plan.is_due(&statuses, member)).cloned().collect();
-        self.plan.session.preflight(&due, Diagnostics::restart_obstacle).await?;
+        self.plan.client.preflight(&due, Diagnostics::restart_obstacle).await?;
         if self.plan.standbys().any(|standby| lowered_flags(&statuses, standby).contains(&false))
             || !lowered_flags(&statuses, &self.plan.leader).contains(&true)
         {
@@ -109,7 +124,7 @@ impl Run<'_> {
         // Check the leader again, because it may have applied a new configuration in the meantime.
         let leader = self.plan.leader.clone();
         if self.plan.is_due(&statuses, &leader) {
-            self.plan.session.preflight(std::slice::from_ref(&leader), Diagnostics::restart_obstacle).await?;
+            self.plan.client.preflight(std::slice::from_ref(&leader), Diagnostics::restart_obstacle).await?;
         }
         if lowered_flags(&statuses, &leader).contains(&true) && self.plan.is_due(&statuses, &leader) {
             (self.progress)(Step::LeaderFirst)?;
@@ -138,30 +153,30 @@ impl Run<'_> {
     async fn restart(&mut self, member: &Member) -> Result<Responses, Error> {
         (self.progress)(Step::Restarting(member.name.clone()))?;
         let restart = Restart { timeout: self.plan.restart.timeout.clone(), ..Restart::default() };
-        if let Err(error) = self.plan.session.restart(member, &restart).await {
-            return Err(failed("restart", member, self.plan.session.with_start_failure(member, error).await));
+        if let Err(error) = self.plan.client.restart_member(member, &restart).await {
+            return Err(failed("restart", member, self.plan.client.with_start_failure(member, error).await));
         }
         self.catch_up().await
     }
 
     /// Restarts the leader's server as a standby, or in place if no other member may lead.
     async fn move_leader(&mut self, before: &Responses) -> Result<Responses, Error> {
-        let (old, session) = (self.plan.leader.clone(), self.plan.session);
+        let (old, client) = (self.plan.leader.clone(), self.plan.client);
         if self.plan.standbys().all(|standby| standby.record.tags.nofailover()) {
             return self.restart(&old).await;
         }
-        let cfg = config_of(&session.cluster.view().await?);
+        let cfg = config_of(&client.view().await?);
         let candidates: Vec<Member> = self.plan.standbys().filter(|standby| !standby.record.tags.nofailover()).cloned().collect();
-        session.preflight(&candidates, |node| node.promotion_obstacle(check::promotion_awaits_reload(&cfg))).await?;
+        client.preflight(&candidates, |node| node.promotion_obstacle(check::promotion_awaits_reload(&cfg))).await?;
         (self.progress)(Step::SwitchingOver(old.name.clone()))?;
         let wait = Wait::new(READY_TIMEOUT.min(self.plan.limit));
         while let Err(reason) = self.plan.has_successor().await {
             wait.sleep_or_fail(reason).await?;
         }
         let request = Request { kind: Kind::Switchover, leader: Some(old.name.to_string()), candidate: None, site: None, at: None };
-        let moved = session.hand_over(request, Fallback::None).await.map_err(|error| failed("switchover", &old, error))?;
+        let moved = client.change_leader(request, Fallback::None).await.map_err(|error| failed("switchover", &old, error))?;
         self.has_begun = true;
-        self.plan.leader = session.member(moved.new_leader.as_str()).await?;
+        self.plan.leader = client.member(moved.new_leader.as_str()).await?;
         let statuses = self.catch_up().await?;
         // A standby leader steps down without a restart.
         let started = |responses: &Responses| responses.of(&old.name).map(|status| status["postmaster_start_time"].clone());
@@ -190,7 +205,7 @@ impl Plan<'_> {
 
     async fn has_successor(&self) -> Result<(), String> {
         let (view, statuses) = self.observe().await?;
-        let eligible = forecast_from(&view, &config_of(&view), &self.session.cluster.name, &statuses.reports()).eligible();
+        let eligible = forecast(&view, &config_of(&view), &self.client.name, &statuses.reports()).eligible();
         if eligible > 0 { Ok(()) } else { Err("no standby can take over; `quoratectl check` shows why".to_owned()) }
     }
 
@@ -207,14 +222,14 @@ impl Plan<'_> {
             let status = |member: &Member| observed.as_ref().ok().and_then(|(_, statuses)| statuses.of(&member.name)).map(Status);
             if let Some(member) = self.members.iter().find(|member| status(member).is_some_and(Status::has_failed_to_start)) {
                 let error = Error::new(ErrorKind::Failed, format!("{} is in the state `start failed`", member.name));
-                return Err(self.session.with_start_failure(member, error).await);
+                return Err(self.client.with_start_failure(member, error).await);
             }
             let settled = observed.and_then(|(_, statuses)| {
                 let goal = *goal.get_or_insert(running(&statuses, &self.leader.name)?.received());
                 let positions =
                     self.standbys().filter_map(|standby| statuses.of(&standby.name)).map(|status| Status(status).replayed().min(goal));
                 let total = Some(positions.map(u128::from).sum::<u128>());
-                if self.session.limit.is_none() && total > replayed {
+                if self.client.limit.is_none() && total > replayed {
                     replayed = total;
                     wait = Wait::new(limit);
                 }
@@ -241,8 +256,8 @@ impl Plan<'_> {
     }
 
     async fn observe(&self) -> Result<(ClusterView, Responses), String> {
-        let view = self.session.cluster.view().await.map_err(|error| error.message)?;
-        let statuses = check::statuses(&targets(&view), |url| get(self.session.agents, url)).await;
+        let view = self.client.view().await.map_err(|error| error.message)?;
+        let statuses = check::statuses(&targets(&view), |url| get(&self.client.agents, url)).await;
         Ok((view, statuses))
     }
 }

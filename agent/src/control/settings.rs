@@ -1,7 +1,9 @@
 //! The settings of a client that come from its configuration.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ha_engine::settings::values;
 use serde_json::{Map, Value};
 
 use crate::config::LocalConfig;
@@ -12,7 +14,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings that commands use.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The default cluster.
     pub scope: Option<String>,
     /// Whether there is a complete `citus` section.
@@ -23,17 +25,26 @@ pub struct Settings {
     pub retry_timeout: Duration,
     /// The configured store and its servers, for messages.
     pub servers: String,
+    /// The addresses in `quorate.raft_names`. Unlike the store, it covers witnesses, new members and members whose key has expired.
+    pub raft_names: BTreeMap<String, String>,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { scope: None, citus: false, citus_group: None, retry_timeout: RETRY_TIMEOUT, servers: String::new() }
+        Self {
+            scope: None,
+            citus: false,
+            citus_group: None,
+            retry_timeout: RETRY_TIMEOUT,
+            servers: String::new(),
+            raft_names: BTreeMap::new(),
+        }
     }
 }
 
 impl Settings {
     /// Reads these settings, ignoring errors elsewhere in the configuration.
-    pub fn of(config: &LocalConfig) -> Self {
+    pub(crate) fn of(config: &LocalConfig) -> Self {
         let tree = config.tree();
         let text = |value: &Value| match value {
             Value::String(text) => Some(text.clone()),
@@ -41,6 +52,7 @@ impl Settings {
             _ => None,
         };
         let citus = config.citus();
+        let raft_names = tree.get("quorate").and_then(|section| section.get("raft_names")?.as_object());
         let retry_timeout = tree.get("retry_timeout").and_then(|value| text(value)?.parse().ok());
         Self {
             scope: tree.get("scope").and_then(text).filter(|scope| !scope.is_empty()),
@@ -48,11 +60,12 @@ impl Settings {
             citus_group: citus.and_then(|citus| citus["group"].as_u64()?.try_into().ok()),
             retry_timeout: retry_timeout.map_or(RETRY_TIMEOUT, |seconds: u32| Duration::from_secs(seconds.max(1).into())),
             servers: servers(tree, &config.store_sections()),
+            raft_names: raft_names.into_iter().flatten().map(|(name, address)| (name.clone(), values::text(address))).collect(),
         }
     }
 
     /// Returns the timeout of one store operation, which is twice `retry_timeout`.
-    pub fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         self.retry_timeout * 2
     }
 }

@@ -10,8 +10,9 @@ use futures::future::join_all;
 use ha_engine::decide::observation::STREAMING;
 use tokio::time::Instant;
 
+use super::client::Client;
 use super::error::{Error, ErrorKind};
-use super::session::{Session, loop_wait};
+use super::requests::loop_wait;
 use crate::format::status_json::Status;
 
 /// The time that a member may take in addition to two HA cycles.
@@ -20,7 +21,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long the client keeps polling a member whose status requests fail.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How to treat agents that do not report which configuration they have applied: Patroni and Quorate 0.1.1 or older.
+/// How to treat Patroni's agents, which do not report which configuration they have applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OtherAgents {
     /// Wait for a full cycle of each, which takes up to twice `loop_wait`.
@@ -76,16 +77,16 @@ impl ConfigWait {
     }
 }
 
-impl Session<'_> {
+impl Client {
     /// Waits until the members in `names`, or all if it is empty, have applied the stored configuration and published its effect. Fails
     /// if one has rejected or deferred it.
-    pub(crate) async fn await_config(self, names: &[String], others: OtherAgents) -> Result<(), Error> {
+    pub(crate) async fn await_config(&self, names: &[String], others: OtherAgents) -> Result<(), Error> {
         let unapplied = self.settle_config(names, others).await?;
         if unapplied.is_empty() { Ok(()) } else { Err(Error::new(ErrorKind::Unfinished, unapplied.join("; "))) }
     }
 
-    /// Like [`Session::await_config`], but returns a message for each member that has rejected or deferred the configuration.
-    pub(super) async fn settle_config(self, names: &[String], others: OtherAgents) -> Result<Vec<String>, Error> {
+    /// Like [`Client::await_config`], but returns a message for each member that has rejected or deferred the configuration.
+    pub(super) async fn settle_config(&self, names: &[String], others: OtherAgents) -> Result<Vec<String>, Error> {
         let mut wait = ConfigWait { others, store_reads: BTreeMap::new(), unapplied: Vec::new() };
         let problem = "has not applied the configuration; read its log";
         self.await_each(names, problem, |view, member, status| wait.is_settled(view, member, status)).await?;
@@ -94,7 +95,7 @@ impl Session<'_> {
 
     /// Waits until the member keys in `names`, or all if it is empty, show the result of a restart. The restart has succeeded even if a
     /// key is late, so that is only logged.
-    pub(super) async fn await_member_keys(self, names: &[String]) {
+    pub(super) async fn await_member_keys(&self, names: &[String]) {
         let is_done = |_: &ClusterView, member: &Member, status: Status<'_>| {
             let is_streaming_unpublished = status.is_streaming() && member.record.replication_state.as_deref() != Some(STREAMING);
             member.record.is_running() == status.is_running() && !is_streaming_unpublished && publishes_pending_restart(member, status)
@@ -106,12 +107,12 @@ impl Session<'_> {
 
     /// Polls each member until `is_done` has returned true for it once, or it has not responded for [`UNRESPONSIVE_TIMEOUT`].
     async fn await_each(
-        self,
+        &self,
         names: &[String],
         problem: &str,
         mut is_done: impl FnMut(&ClusterView, &Member, Status<'_>) -> bool + Send,
     ) -> Result<(), Error> {
-        let mut view = self.cluster.view().await?;
+        let mut view = self.view().await?;
         let wait = self.wait_at_most(GRACE_PERIOD + 2 * Duration::from_secs(loop_wait(&view).into()));
         let mut awaited: Vec<MemberName> = view.members.iter().map(|member| member.name.clone()).collect();
         awaited.retain(|member| names.is_empty() || names.iter().any(|name| member == name.as_str()));
@@ -142,7 +143,7 @@ impl Session<'_> {
                 None => {}
             }
             // After a failed read, the next round uses the previous view.
-            view = self.cluster.view().await.unwrap_or(view);
+            view = self.view().await.unwrap_or(view);
         }
     }
 }

@@ -20,10 +20,11 @@ use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 
 use self::rules::Observed;
+use super::client::Client;
 use super::config::Config;
 use super::error::{Error, ErrorKind};
 use super::members::Restart;
-use super::session::{Session, Wait, loop_wait};
+use super::requests::{Wait, loop_wait};
 use crate::format::status_json::Status;
 use crate::format::stop_record::StopRecord;
 
@@ -38,21 +39,32 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between two progress lines of a slow shutdown.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One run of `quoratectl stop` or `quoratectl start`.
-pub(crate) struct Run<'a> {
-    session: Session<'a>,
+impl Client {
+    /// Stops PostgreSQL on every member, and passes a line for each step to `progress`. The agents keep running.
+    pub(crate) async fn stop(&self, progress: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        Run::new(self, progress).stop().await
+    }
+
+    /// Starts a cluster that [`Client::stop`] has stopped.
+    pub(crate) async fn start(&self, progress: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        Run::new(self, progress).start().await
+    }
+}
+
+/// One stop or start.
+struct Run<'a> {
+    client: &'a Client,
     print: &'a mut dyn FnMut(&str),
     last_line: String,
 }
 
 impl<'a> Run<'a> {
-    pub(crate) fn new(session: Session<'a>, print: &'a mut dyn FnMut(&str)) -> Self {
-        Self { session, print, last_line: String::new() }
+    fn new(client: &'a Client, print: &'a mut dyn FnMut(&str)) -> Self {
+        Self { client, print, last_line: String::new() }
     }
 
-    /// Stops PostgreSQL on every member. The agents keep running.
-    pub(crate) async fn stop(&mut self) -> Result<(), Error> {
-        let cluster = &self.session.cluster.name;
+    async fn stop(&mut self) -> Result<(), Error> {
+        let cluster = &self.client.name;
         let checked = self.check_stop().await;
         let (before, record) = checked.map_err(|error| reworded(error, |why| format!("cannot stop cluster {cluster}: {why}")))?;
         let remedy = format!("Repeat the command, or undo it with `quoratectl start {cluster}`");
@@ -65,11 +77,12 @@ impl<'a> Run<'a> {
     async fn check_stop(&self) -> Result<(Observed, StopRecord), Error> {
         let observed = self.observe().await?;
         let body = json!({ "check": true });
-        let checks = observed.members().map(|member| self.session.at_most(CHECK_TIMEOUT).send(member, Method::POST, "stop", Some(&body)));
+        let client = self.client.at_most(CHECK_TIMEOUT);
+        let checks = observed.members().map(|member| client.send(member, Method::POST, "stop", Some(&body)));
         for (member, checked) in observed.members().zip(join_all(checks).await) {
             match checked {
                 Err(error) if error.kind == ErrorKind::Unsupported => {
-                    return Err(reworded(error, |_| format!("{} runs Patroni or an older agent; upgrade it first", member.name)));
+                    return Err(reworded(error, |_| format!("{} runs Patroni; replace it with Quorate first", member.name)));
                 }
                 Err(error) if error.kind == ErrorKind::Unreachable => {
                     let remedy = "Start its agent, or wait until `quoratectl list` no longer shows it";
@@ -106,11 +119,11 @@ impl<'a> Run<'a> {
 
     /// Stops the servers of `members`. A shutdown has no time limit, so the requests end early only if an agent stops responding.
     async fn stop_members(&mut self, members: &[&Member]) -> Result<(), Error> {
-        let session = self.session;
+        let client = self.client;
         for member in members {
             self.report(format!("Stopping {}", member.name));
         }
-        let requests = join_all(members.iter().map(|member| session.send(member, Method::POST, "stop", None)));
+        let requests = join_all(members.iter().map(|member| client.send(member, Method::POST, "stop", None)));
         let outcomes = tokio::select! {
             biased;
             outcomes = requests => outcomes,
@@ -126,7 +139,7 @@ impl<'a> Run<'a> {
         loop {
             sleep(REPORT_INTERVAL).await;
             for member in members {
-                let Ok(status) = self.session.status(member).await else { continue };
+                let Ok(status) = self.client.status(member).await else { continue };
                 if Status(&status).has_task() {
                     let work = Status(&status).preparing_stop().unwrap_or("PostgreSQL is shutting down");
                     (self.print)(&format!("Still stopping {}: {work}", member.name));
@@ -136,8 +149,8 @@ impl<'a> Run<'a> {
     }
 
     /// Starts the recorded leader, and then the standbys.
-    pub(crate) async fn start(&mut self) -> Result<(), Error> {
-        let cluster = &self.session.cluster.name;
+    async fn start(&mut self) -> Result<(), Error> {
+        let cluster = &self.client.name;
         let observed =
             self.await_members().await.map_err(|error| reworded(error, |why| format!("cannot start cluster {cluster}: {why}")))?;
         let (leader, standbys) = match observed.record() {
@@ -192,13 +205,13 @@ impl<'a> Run<'a> {
     }
 
     async fn start_servers(&mut self, before: &Observed, record: &StopRecord) -> Result<(), Error> {
-        let session = self.session;
+        let client = self.client;
         let restart = Restart::default();
         // In maintenance mode, a restart starts the server in its previous role, without a promotion.
         if let Some(leader) = before.member_if_down(&record.leader) {
             self.report(format!("Starting {}", leader.name));
-            if let Err(error) = session.restart(leader, &restart).await {
-                return Err(reworded(session.with_start_failure(leader, error).await, |why| format!("{}: {why}", leader.name)));
+            if let Err(error) = client.restart_member(leader, &restart).await {
+                return Err(reworded(client.with_start_failure(leader, error).await, |why| format!("{}: {why}", leader.name)));
             }
         }
         let observed = self.await_lock(before, record).await?;
@@ -207,7 +220,9 @@ impl<'a> Run<'a> {
         for standby in &standbys {
             self.report(format!("Starting {}", standby.name));
         }
-        for (standby, started) in standbys.iter().zip(join_all(standbys.iter().map(|standby| session.restart(standby, &restart))).await) {
+        for (standby, started) in
+            standbys.iter().zip(join_all(standbys.iter().map(|standby| client.restart_member(standby, &restart))).await)
+        {
             // Outside maintenance mode the standby's agent retries, so only the final check can fail the command.
             if let Err(error) = started {
                 self.report(format!("{} has not started: {}", standby.name, error.message));
@@ -238,7 +253,7 @@ impl<'a> Run<'a> {
             let mut reason = format!("{} has not taken the leader lock; `quoratectl why` shows the reason", record.leader);
             if let Some(candidate) = observed.standby_leader_without_lock(record) {
                 let body = json!({ "candidate": record.leader });
-                match self.session.send(candidate, Method::POST, "failover", Some(&body)).await {
+                match self.client.send(candidate, Method::POST, "failover", Some(&body)).await {
                     Ok(_) => {}
                     Err(error) => reason = format!("{} has not become the standby leader: {error}", record.leader),
                 }
@@ -283,13 +298,13 @@ impl<'a> Run<'a> {
         if changed == document {
             return Ok(());
         }
-        self.session.replace_config(&Config { document, revision }, changed).await.map(drop)
+        self.client.replace_config(&Config { document, revision }, changed).await.map(drop)
     }
 
     async fn observe(&self) -> Result<Observed, Error> {
-        let (view, operation) = self.session.operation().await?;
-        self.session.cluster.check_exists(&view)?;
-        let responses = join_all(view.members.iter().map(|member| self.session.status(member))).await;
+        let (view, operation) = self.client.view_and_operation().await?;
+        self.client.check_exists(&view)?;
+        let responses = join_all(view.members.iter().map(|member| self.client.status(member))).await;
         let statuses =
             view.members.iter().zip(responses).filter_map(|(member, status)| Some((member.name.to_string(), status.ok()?))).collect();
         let operation = operation.filter(|operation| !operation.phase.has_ended()).map(|operation| operation.request.to_string());

@@ -197,8 +197,7 @@ async fn stream_reports_change_that_another_call_loaded() {
     let mut changes = client.changes();
     assert!(!changes.next().await.unwrap().unwrap().topology.paused);
     sleep(secs(1)).await;
-    let cluster = client.session().cluster;
-    cluster.dcs.set_config(json!({"pause": true}).as_object().unwrap(), None, cluster.deadline()).await.unwrap();
+    client.dcs.set_config(json!({"pause": true}).as_object().unwrap(), None, client.deadline()).await.unwrap();
     client.topology().await.unwrap();
     assert!(tokio::time::timeout(secs(1), changes.next()).await.unwrap().unwrap().unwrap().topology.paused);
 }

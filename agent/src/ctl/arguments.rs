@@ -1,158 +1,49 @@
-//! Parses the command line into an [`Invocation`]: a command and its options, with defaults filled in.
+//! Parses the command line. Doc comments on clap's fields are the help texts.
 
 mod manual;
+#[cfg(test)]
+mod tests;
+mod usage;
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
-use super::commands::{
-    check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove, restart,
-    show_config, switchover, upgrade_agent, version, why,
-};
-use super::render::output::Format;
-pub use super::syntax::usage::{missing_cluster, unreadable_file};
-use super::syntax::{Cli, definition, usage};
-pub use super::target::{Global, Role, Target};
+use clap::builder::TypedValueParser as _;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
+
+use super::commands::Command;
+use super::context::Context;
+use super::options::Global;
 use crate::console::completions::{self, ForTheShell};
 use crate::console::failure::Failure;
 
-/// A parsed command line.
+/// What a valid command line asks for.
 #[derive(Debug)]
-pub struct Invocation {
-    /// The options before the command.
-    pub global: Global,
-    /// The command.
-    pub command: Command,
-}
-
-/// Additional options of a [`Command`]. Its option structs are public API and cannot gain fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Extras {
-    /// The value of `--site`.
-    pub(crate) site: Option<String>,
-    /// Whether `--dry-run` was given.
-    pub(crate) dry_run: bool,
-    /// Whether `reload --wait` was given.
-    pub(crate) wait: bool,
-}
-
-/// Any command, including those missing from [`Command`], which is public API and cannot gain variants.
-#[derive(Debug)]
-pub(crate) enum Job {
-    Command(Command, Extras),
-    Backup(Target, super::commands::backup::Action),
-    Check(check::Options),
-    RollingRestart(restart::Options),
-    Start(Target),
-    Stop {
-        target: Target,
-        force: bool,
-    },
-    UpgradeAgent(upgrade_agent::Options),
-    Operation(operation::Options),
-    #[cfg(feature = "raft")]
-    RaftByName(super::raft_names::ByName),
-}
-
-impl Job {
-    /// Returns the command's name on the command line.
-    pub(crate) fn name(&self) -> &'static str {
-        match self {
-            Self::Command(command, _) => command.name(),
-            Self::Backup(..) => "backup",
-            Self::Check(_) => "check",
-            Self::RollingRestart(_) => "restart",
-            Self::Start(_) => "start",
-            Self::Stop { .. } => "stop",
-            Self::UpgradeAgent(_) => "upgrade-agent",
-            Self::Operation(options) if options.is_restore => "restore",
-            Self::Operation(_) => "upgrade-postgres",
-            #[cfg(feature = "raft")]
-            Self::RaftByName(_) => "raft",
-        }
-    }
-}
-
-/// The internal counterpart of [`Parsed`], which can hold any [`Job`].
-#[derive(Debug)]
-pub(crate) enum Request {
-    Run { global: Global, is_strict: bool, job: Box<Job> },
+pub(super) enum Request {
+    Run(Box<Invocation>),
+    /// Completions or manual pages, which need no configuration.
     ShellSupport(ForTheShell),
     HelpOrVersion(String),
 }
 
-/// One command, ready to run.
+/// A command, and the options before it.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "each variant is the command of its name; its options are documented there")]
-pub enum Command {
-    ClusterRole(cluster_role::Options),
-    List(list::Options),
-    Switchover(switchover::Options),
-    Failover(failover::Options),
-    Restart(restart::Options),
-    Reload(reload::Options),
-    Reinit(reinit::Options),
-    Pause(pause::Options),
-    History(history::Options),
-    ShowConfig(show_config::Options),
-    EditConfig(edit_config::Options),
-    Version(version::Options),
-    Flush(flush::Options),
-    Remove(remove::Options),
-    Dsn(dsn::Options),
-    Query(query::Options),
-    Why(why::Options),
-    #[cfg(feature = "raft")]
-    Raft(super::commands::raft::Options),
-}
-
-impl Command {
-    /// Returns the command's name on the command line.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::List(options) if options.format == Format::Topology => "topology",
-            Self::List(_) => "list",
-            Self::ClusterRole(options) if options.change == cluster_role::Change::Promote => "promote-cluster",
-            Self::ClusterRole(_) => "demote-cluster",
-            Self::Switchover(_) => "switchover",
-            Self::Failover(_) => "failover",
-            Self::Restart(_) => "restart",
-            Self::Reload(_) => "reload",
-            Self::Reinit(_) => "reinit",
-            Self::Pause(options) if options.pause => "pause",
-            Self::Pause(_) => "resume",
-            Self::History(_) => "history",
-            Self::ShowConfig(_) => "show-config",
-            Self::EditConfig(_) => "edit-config",
-            Self::Version(_) => "version",
-            Self::Flush(_) => "flush",
-            Self::Remove(_) => "remove",
-            Self::Dsn(_) => "dsn",
-            Self::Query(_) => "query",
-            Self::Why(_) => "why",
-            #[cfg(feature = "raft")]
-            Self::Raft(_) => "raft",
-        }
-    }
+pub(super) struct Invocation {
+    pub(super) global: Global,
+    pub(super) is_strict: bool,
+    /// The command's name on the command line.
+    name: String,
+    pub(super) command: Command,
 }
 
 impl Invocation {
-    /// Parses the command line. `--help` and `--version` are separate outcomes.
-    ///
-    /// # Errors
-    ///
-    /// [`Failure::Usage`] if the command line is invalid, [`Failure::NothingAsked`] if it is empty. A command or option that [`Command`]
-    /// cannot represent, such as `check` or `--site`, is an error here; only the entry points of `quoratectl` accept it.
-    pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Failure> {
-        match Request::parse(arguments)? {
-            Request::HelpOrVersion(text) => Ok(Parsed::Answer(text)),
-            Request::ShellSupport(wanted) => Ok(Parsed::ForTheShell(wanted)),
-            Request::Run { global, is_strict, job } => match *job {
-                Job::Command(command, extras) if extras == Extras::default() && !is_strict => {
-                    Ok(Parsed::Run(Box::new(Self { global, command })))
-                }
-                _ => Err(Failure::error("this program does not support that command or option: use quoratectl")),
-            },
-        }
+    /// Runs the command, and returns the exit status.
+    pub(super) async fn run(self, context: &mut Context) -> Result<u8, Failure> {
+        self.command.run(context).await.map_err(|failure| match failure {
+            Failure::Misuse(message) => usage::of_command(&context.program, &self.name, message),
+            other => other,
+        })
     }
 }
 
@@ -168,27 +59,97 @@ impl Request {
         if arguments.len() == 1 {
             return Err(Failure::NothingAsked(definition.render_help().to_string()));
         }
-        match definition.try_get_matches_from(&arguments).and_then(|matches| Cli::read(&matches)) {
-            Ok(args) => args.into_request(&program),
-            Err(error) if usage::is_help_or_version(&error) => Ok(Self::HelpOrVersion(error.to_string())),
-            Err(error) => Err(usage::failure(&program, &arguments, &error)),
-        }
+        let parsed = definition.try_get_matches_from_mut(&arguments).and_then(|matches| Ok((Cli::read(&matches)?, matches)));
+        let (Cli { config_file, dcs_url, insecure, strict, command }, matches) = match parsed {
+            Ok(parsed) => parsed,
+            Err(error) if usage::is_help_or_version(&error) => return Ok(Self::HelpOrVersion(error.to_string())),
+            Err(error) => return Err(usage::failure(&program, &arguments, &error)),
+        };
+        Ok(match command {
+            TopLevelCommand::ForTheShell(wanted) => Self::ShellSupport(wanted),
+            TopLevelCommand::OnCluster(command) => Self::Run(Box::new(Invocation {
+                global: Global { config_file, dcs_url, insecure },
+                is_strict: strict,
+                name: matches.subcommand_name().unwrap_or_default().to_owned(),
+                command: *command,
+            })),
+        })
     }
 }
 
-/// The action for a valid command line.
-#[derive(Debug)]
-pub enum Parsed {
-    /// Run this command.
-    Run(Box<Invocation>),
-    /// Generate completions or manual pages. This needs no configuration.
+/// Returns the clap definition for the program name `program`.
+fn definition(program: &str) -> clap::Command {
+    let flush = format!("{program} flush [OPTIONS] CLUSTER_NAME [MEMBER_NAMES]... {{restart|switchover}}");
+    let tool = Cli::command().bin_name(program).display_name(program).version(completions::version(program));
+    with_greedy_options(tool).mut_subcommand("flush", |command| command.override_usage(flush))
+}
+
+/// Makes every option consume the next argument even if it begins with a dash, as in `patronictl`.
+fn with_greedy_options(command: clap::Command) -> clap::Command {
+    let greedy = |argument: Arg| {
+        let takes_values = !argument.is_positional() && argument.get_action().takes_values();
+        if takes_values { argument.allow_hyphen_values(true) } else { argument }
+    };
+    command.mut_args(greedy).mut_subcommands(with_greedy_options)
+}
+
+#[derive(Debug, Parser)]
+#[command(
+    name = "quoratectl",
+    about = "Inspect and manage PostgreSQL clusters run by Quorate or Patroni",
+    args_override_self = true,
+    disable_help_subcommand = true,
+    subcommand_required = true
+)]
+struct Cli {
+    /// Configuration file, or directory of them
+    // An empty variable must pass the parser: it counts as unset.
+    #[arg(
+        short,
+        long,
+        value_name = "TEXT",
+        env = "PATRONICTL_CONFIG_FILE",
+        value_hint = ValueHint::AnyPath,
+        value_parser = clap::builder::OsStringValueParser::new().map(PathBuf::from)
+    )]
+    config_file: Option<PathBuf>,
+    /// The store to use, e.g. etcd3://host:2379/namespace
+    #[arg(short, long, visible_alias = "dcs", value_name = "TEXT", env = "DCS_URL")]
+    dcs_url: Option<String>,
+    /// Do not verify certificates of the REST API
+    #[arg(short = 'k', long)]
+    insecure: bool,
+    /// Exit with 1 if a request is refused
+    #[arg(long, global = true)]
+    strict: bool,
+    #[command(subcommand)]
+    command: TopLevelCommand,
+}
+
+impl Cli {
+    /// Reads the parsed arguments. An empty environment variable counts as unset. An empty option does not; otherwise a script that
+    /// passes an unset shell variable would operate on the cluster in the default file.
+    fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let parsed = Self::from_arg_matches(matches)?;
+        let is_set = |option: &str, is_empty: bool| !is_empty || matches.value_source(option) == Some(ValueSource::CommandLine);
+        Ok(Self {
+            config_file: parsed.config_file.filter(|path| is_set("config_file", path.as_os_str().is_empty())),
+            dcs_url: parsed.dcs_url.filter(|url| is_set("dcs_url", url.is_empty())),
+            ..parsed
+        })
+    }
+}
+
+#[derive(Debug, Subcommand)]
+enum TopLevelCommand {
+    #[command(flatten)]
+    OnCluster(Box<Command>),
+    #[command(flatten)]
     ForTheShell(ForTheShell),
-    /// Print this help or version text.
-    Answer(String),
 }
 
 /// Returns the name under which the program was invoked.
-pub fn program(first: Option<&OsString>) -> String {
+pub(super) fn program(first: Option<&OsString>) -> String {
     completions::called(first, "quoratectl")
 }
 
@@ -197,7 +158,7 @@ pub fn program(first: Option<&OsString>) -> String {
 /// # Errors
 ///
 /// A file cannot be written.
-pub fn tell_the_shell(wanted: ForTheShell, program: &str) -> Result<String, Failure> {
+pub(super) fn tell_the_shell(wanted: ForTheShell, program: &str) -> Result<String, Failure> {
     let output = wanted.run(definition(program), program, &manual::SECTIONS);
     output.map_err(|error| Failure::error(format!("cannot write the manual pages: {error}")))
 }
@@ -205,15 +166,9 @@ pub fn tell_the_shell(wanted: ForTheShell, program: &str) -> Result<String, Fail
 /// Handles the completion protocol of `patronictl`. For `_PATRONICTL_COMPLETE=bash_source patronictl`, found in shell profiles, returns
 /// Quorate's completion script. For the request that Patroni's script sends on each Tab, returns empty output, which keeps help text
 /// out of the command line. Returns `None` if the variable is unset or empty.
-pub fn answer_to_a_variable(program: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Result<String, Failure>> {
+pub(super) fn answer_to_a_variable(program: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Result<String, Failure>> {
     let name = format!("_{}_COMPLETE", program.replace(['-', '.'], "_")).to_uppercase();
     let wanted = variable(&name).filter(|wanted| !wanted.is_empty())?;
     let shell = wanted.strip_suffix("_source").and_then(|shell| shell.parse().ok());
     Some(shell.map_or_else(|| Ok(String::new()), |shell| tell_the_shell(ForTheShell::Completion { shell }, program)))
 }
-
-pub(super) mod convert;
-#[cfg(feature = "raft")]
-mod raft;
-#[cfg(test)]
-mod tests;

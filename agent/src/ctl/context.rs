@@ -4,30 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use dcs_core::model::{ClusterView, Member};
-use dcs_core::{Dcs, Error};
-use http::Method;
-use serde_json::Value;
+use dcs_core::Dcs;
+use dcs_core::model::ClusterView;
 
-use super::agents::{self, Agents, Answer, Unreachable};
 use super::databases::Databases;
 use super::editor::Programs;
 use super::groups::{self, Groups, Part};
+use super::options::Target;
 use super::render::member_table::{self, Shown};
 use super::render::output::Format;
-use super::settings::Settings;
-use super::syntax::usage;
-use super::target::Target;
 use super::time::LocalTime;
+use crate::certificates::Files;
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
-use crate::control;
-pub use crate::control::session::Cluster;
-use crate::control::session::Session;
+use crate::control::agents::Agents;
+use crate::control::settings::Settings;
+use crate::control::{self, Client};
 
 /// Opens clusters in the configured store.
 #[async_trait]
-pub trait Stores: Send + Sync {
+pub(super) trait Stores: Send + Sync {
     /// Returns a client for one cluster, or one of its Citus groups. The client never holds a lock, a lease or a session.
     ///
     /// # Errors
@@ -37,11 +33,9 @@ pub trait Stores: Send + Sync {
 }
 
 /// The dependencies of a command. Tests substitute their own.
-pub struct Context {
+pub(super) struct Context {
     /// The invoked program name.
     pub program: String,
-    /// The command's name, for messages about its usage.
-    pub command: &'static str,
     /// The settings from the configuration.
     pub settings: Settings,
     /// Output and prompts.
@@ -54,7 +48,9 @@ pub struct Context {
     #[cfg(feature = "raft")]
     pub raft: Result<dcs_raft::Config, String>,
     /// The client for the agents' REST APIs.
-    pub agents: Box<dyn Agents>,
+    pub agents: Arc<dyn Agents>,
+    /// The files of the client certificates that `quoratectl` presents.
+    pub certificates: Files,
     /// The client for the PostgreSQL servers.
     pub databases: Box<dyn Databases>,
     /// Editors and pagers.
@@ -67,9 +63,9 @@ impl Context {
     /// # Errors
     ///
     /// Neither is set.
-    pub fn cluster_name(&self, target: &Target) -> Result<String, Failure> {
+    pub(super) fn cluster_name(&self, target: &Target) -> Result<String, Failure> {
         let name = target.cluster.as_ref().or(self.settings.scope.as_ref());
-        name.cloned().ok_or_else(|| usage::missing_cluster(&self.program, self.command))
+        name.cloned().ok_or_else(|| Failure::Misuse("Missing argument 'CLUSTER_NAME'.".to_owned()))
     }
 
     /// Opens the target cluster.
@@ -77,7 +73,7 @@ impl Context {
     /// # Errors
     ///
     /// No cluster is named, or its store cannot be used.
-    pub async fn open(&self, target: &Target) -> Result<Cluster, Failure> {
+    pub(super) async fn open(&self, target: &Target) -> Result<Client, Failure> {
         let name = self.cluster_name(target)?;
         self.open_group(&name, self.group(target)).await
     }
@@ -87,7 +83,7 @@ impl Context {
     /// # Errors
     ///
     /// As for [`Context::open`].
-    pub async fn open_one(&self, target: &Target) -> Result<Cluster, Failure> {
+    pub(super) async fn open_one(&self, target: &Target) -> Result<Client, Failure> {
         let name = self.cluster_name(target)?;
         self.open_group(&name, self.group(target).or(self.settings.citus.then_some(groups::FIRST))).await
     }
@@ -101,8 +97,8 @@ impl Context {
     /// # Errors
     ///
     /// As for [`Context::open`].
-    pub async fn open_group(&self, name: &str, group: Option<u32>) -> Result<Cluster, Failure> {
-        Ok(Cluster::new(name, group, self.stores.open(name, group).await?, self.settings.clone()))
+    pub(super) async fn open_group(&self, name: &str, group: Option<u32>) -> Result<Client, Failure> {
+        Ok(Client::new(name, group, self.stores.open(name, group).await?, self.settings.clone(), Arc::clone(&self.agents)))
     }
 
     /// Reads the cluster from the store. With Citus, reads all groups unless one was named.
@@ -110,15 +106,15 @@ impl Context {
     /// # Errors
     ///
     /// The store cannot be read.
-    pub async fn load_groups(&self, cluster: &Cluster) -> Result<Groups, Failure> {
+    pub(super) async fn load_groups(&self, cluster: &Client) -> Result<Groups, Failure> {
         if cluster.group.is_some() || !self.settings.citus {
-            return Ok(Groups::one(cluster.group, cluster.load().await?));
+            return Ok(Groups::one(cluster.group, cluster.view().await?));
         }
-        let mut numbers = cluster.dcs.groups(cluster.deadline()).await.map_err(|error| cluster.unusable(&error))?;
+        let mut numbers = cluster.groups().await?;
         numbers.insert(groups::FIRST);
         let mut all = Groups { part: Part::AllGroups, views: BTreeMap::new() };
         for number in numbers {
-            let view = self.open_group(&cluster.name, Some(number)).await?.load().await?;
+            let view = self.open_group(&cluster.name, Some(number)).await?.view().await?;
             all.views.insert(number, view);
         }
         Ok(all)
@@ -129,49 +125,24 @@ impl Context {
     /// # Errors
     ///
     /// The output cannot be written.
-    pub fn show_members(&mut self, cluster: &Cluster, groups: &Groups) -> Result<(), Failure> {
-        let shown = Shown { name: &cluster.name, extended: false, format: Format::Pretty };
+    pub(super) fn show_members(&mut self, cluster: &Client, groups: &Groups) -> Result<(), Failure> {
+        let shown = Shown { name: &cluster.name, extended: false, format: Format::Pretty, site: None };
         self.console.write(&member_table::render(groups, shown))
     }
 
-    /// Sends a request to the member's agent.
-    ///
-    /// # Errors
-    ///
-    /// The member publishes no API address, or its agent does not respond.
-    pub async fn call(&self, member: &Member, method: Method, endpoint: Option<&str>, body: Option<&Value>) -> Result<Answer, Unreachable> {
-        self.agents.call(method, &agents::url(member, endpoint)?, body).await
+    /// Prints the member table of one cluster or group.
+    pub(super) fn show_view(&mut self, cluster: &Client, view: &ClusterView) -> Result<(), Failure> {
+        self.show_members(cluster, &Groups::one(cluster.group, view.clone()))
     }
 
-    /// Returns a session for operations on `cluster`, without an overall timeout.
-    pub(crate) fn on<'a>(&'a self, cluster: &'a Cluster) -> Session<'a> {
-        Session { cluster, agents: &*self.agents, limit: None }
+    /// Reads the cluster that [`Context::open_one`] opens.
+    pub(super) async fn view(&self, target: &Target) -> Result<ClusterView, Failure> {
+        Ok(self.open_one(target).await?.view().await?)
     }
 }
 
 impl From<control::Error> for Failure {
     fn from(error: control::Error) -> Self {
         Self::error(error.to_string())
-    }
-}
-
-impl Cluster {
-    /// Reads the cluster from the store.
-    ///
-    /// # Errors
-    ///
-    /// The store cannot be read.
-    pub async fn load(&self) -> Result<ClusterView, Failure> {
-        Ok(self.view().await?)
-    }
-
-    /// Wraps `view` as the [`Groups`] that the member table needs.
-    pub fn seen(&self, view: &ClusterView) -> Groups {
-        Groups::one(self.group, view.clone())
-    }
-
-    /// Converts a store error to a failure.
-    pub fn unusable(&self, error: &Error) -> Failure {
-        self.store_error(error).into()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::Deadline;
 use ha_engine::endpoint::ConnUrl;
-use ha_engine::postgres::inquiry::{Answer, Inquiry, Login, Refusal};
+use ha_engine::postgres::user_query::{Answer, Inquiry, Login, Refusal};
 use ha_engine::settings::Credentials;
 
 use crate::config::LocalConfig;
@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A query and its connection parameters.
 #[derive(Clone, Copy, Debug)]
-pub struct Question<'a> {
+pub(super) struct Question<'a> {
     /// The server's address.
     pub address: &'a ConnUrl,
     /// The credentials.
@@ -29,7 +29,7 @@ pub struct Question<'a> {
 
 /// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub(super) enum Outcome {
     /// A result set, possibly empty.
     Rows(Answer),
     /// Success without a result set.
@@ -40,7 +40,7 @@ pub enum Outcome {
 
 /// Runs queries on the PostgreSQL servers of a cluster.
 #[async_trait]
-pub trait Databases: Send + Sync {
+pub(super) trait Databases: Send + Sync {
     /// Connects and runs the query, which has no timeout.
     ///
     /// # Errors

@@ -1,7 +1,6 @@
 //! Runs the user's editor and pager.
 
 use std::ffi::OsString;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::{env, fs, io};
@@ -14,7 +13,7 @@ use crate::console::failure::Failure;
 
 /// The environment variables that select and configure the editor and the pager.
 #[derive(Clone, Debug, Default)]
-pub struct Programs {
+pub(super) struct Programs {
     /// `$EDITOR`.
     pub editor: Option<OsString>,
     /// `$PAGER`.
@@ -29,7 +28,7 @@ pub struct Programs {
 
 /// An edited text. Its file is deleted on drop unless it is kept.
 #[derive(Debug)]
-pub struct Edited {
+pub(super) struct Edited {
     /// The text.
     pub text: String,
     file: NamedTempFile,
@@ -41,7 +40,7 @@ impl Edited {
     /// # Errors
     ///
     /// The temporary file cannot be persisted.
-    pub fn keep(self) -> Result<PathBuf, Failure> {
+    pub(super) fn keep(self) -> Result<PathBuf, Failure> {
         let kept = self.file.keep().map_err(|error| Failure::error(format!("cannot keep the edited file: {error}")))?;
         Ok(kept.1)
     }
@@ -49,7 +48,7 @@ impl Edited {
 
 impl Programs {
     /// Reads the variables from the environment of this process.
-    pub fn of_this_process() -> Self {
+    pub(super) fn of_this_process() -> Self {
         let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
         Self {
             editor: set("EDITOR"),
@@ -65,7 +64,7 @@ impl Programs {
     /// # Errors
     ///
     /// There is no editor, it fails, or the file cannot be written or read.
-    pub async fn edit(&self, text: &str, name_prefix: &str) -> Result<Edited, Failure> {
+    pub(super) async fn edit(&self, text: &str, name_prefix: &str) -> Result<Edited, Failure> {
         let fallback = || ["editor", "vi"].into_iter().find_map(|name| self.find(Path::new(name)));
         let editor = self
             .editor
@@ -98,7 +97,7 @@ impl Programs {
     /// # Errors
     ///
     /// There is no pager, or it cannot be started.
-    pub async fn page(&self, text: &str) -> Result<(), Failure> {
+    pub(super) async fn page(&self, text: &str) -> Result<(), Failure> {
         let wanted = self.pager.as_deref().map(PathBuf::from);
         let candidates = wanted.into_iter().chain([PathBuf::from("less"), PathBuf::from("more")]);
         let pager = candidates.into_iter().find_map(|name| self.find(&name)).ok_or_else(|| {
@@ -123,11 +122,7 @@ impl Programs {
 
     /// Finds the executable `name`. A path is used as given; a bare name is searched in `$PATH`.
     fn find(&self, name: &Path) -> Option<PathBuf> {
-        let executable = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
-        if name.components().count() > 1 || name.is_absolute() {
-            return Some(name.to_owned()).filter(executable);
-        }
-        env::split_paths(self.path.as_ref()?).map(|directory| directory.join(name)).find(executable)
+        which::which_in(name, self.path.as_ref(), env::current_dir().unwrap_or_default()).ok()
     }
 }
 

@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 
 use dcs_core::model::{ClusterView, Member};
 
-use super::context::{Cluster, Context};
+use super::context::Context;
 use super::groups::Groups;
-use super::target::Role;
+use super::options::Role;
 use crate::console::failure::Failure;
-pub use crate::control::session::{leader, leader_first};
+use crate::control::Client;
+use crate::control::requests::leader;
 
 /// Returns the members with `role` in all groups, in group order.
-pub fn of_role_anywhere(groups: &Groups, role: Role) -> Vec<Member> {
+pub(super) fn of_role_anywhere(groups: &Groups, role: Role) -> Vec<Member> {
     groups.views.values().flat_map(|view| of_role(view, role)).collect()
 }
 
 /// Returns the members with `role`.
-pub fn of_role(view: &ClusterView, role: Role) -> Vec<Member> {
+pub(super) fn of_role(view: &ClusterView, role: Role) -> Vec<Member> {
     let leader = leader(view);
     let published = leader.as_ref().and_then(|leader| leader.record.role.as_deref());
     match role {
@@ -34,7 +35,7 @@ pub fn of_role(view: &ClusterView, role: Role) -> Vec<Member> {
 /// # Errors
 ///
 /// Role and name are both given.
-pub fn first(groups: &Groups, role: Option<Role>, name: Option<&str>) -> Result<Option<Member>, Failure> {
+pub(super) fn first(groups: &Groups, role: Option<Role>, name: Option<&str>) -> Result<Option<Member>, Failure> {
     let candidates = match (role, name) {
         (Some(_), Some(_)) => return Err(Failure::error("--role and --member are mutually exclusive options")),
         (None, Some(_)) => of_role_anywhere(groups, Role::Any),
@@ -45,7 +46,7 @@ pub fn first(groups: &Groups, role: Option<Role>, name: Option<&str>) -> Result<
 
 /// The action for which members are selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(super) enum Action {
     /// Reloading the configuration files.
     Reload,
     /// Restarting PostgreSQL.
@@ -58,7 +59,7 @@ pub enum Action {
 
 impl Action {
     /// Returns the action's verb, for messages.
-    pub fn word(self) -> &'static str {
+    pub(super) fn word(self) -> &'static str {
         match self {
             Self::Reload => "reload",
             Self::Restart => "restart",
@@ -70,7 +71,7 @@ impl Action {
 
 /// The member selection from the command line.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
+pub(super) struct Wanted<'a> {
     /// The member names; empty means all members.
     pub names: &'a [String],
     /// The required role.
@@ -86,7 +87,7 @@ pub struct Wanted<'a> {
 /// # Errors
 ///
 /// No member matches.
-pub async fn select(context: &mut Context, cluster: &Cluster, groups: &Groups, wanted: Wanted<'_>) -> Result<Vec<Member>, Failure> {
+pub(super) async fn select(context: &mut Context, cluster: &Client, groups: &Groups, wanted: Wanted<'_>) -> Result<Vec<Member>, Failure> {
     let mut members = of_role_anywhere(groups, wanted.role);
     if wanted.names.is_empty() && members.is_empty() {
         return Err(Failure::error(format!("{} cluster doesn't have any members", cluster.name)));
@@ -125,12 +126,12 @@ pub async fn select(context: &mut Context, cluster: &Cluster, groups: &Groups, w
 /// # Errors
 ///
 /// The user declines.
-pub async fn confirm(context: &mut Context, members: &[Member], force: bool, action: Action) -> Result<(), Failure> {
+pub(super) async fn confirm(context: &mut Context, members: &[Member], force: bool, action: Action) -> Result<(), Failure> {
     let question = format!("Are you sure you want to {} members {}?", action.word(), names(members));
     if force || context.console.confirm(&question).await? { Ok(()) } else { Err(Failure::error(format!("Aborted {}", action.word()))) }
 }
 
 /// Returns the member names as shown in prompts: `a, b`.
-pub fn names(members: &[Member]) -> String {
+pub(super) fn names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -6,10 +6,11 @@ use dcs_core::model::{ClusterView, Lsn};
 use ha_engine::decide::forecast::{WalExtent, standbys_by_wal, targets};
 use tokio::time::timeout;
 
-use crate::check::{self, size};
 use crate::control::agents::Agents;
 use crate::control::check::get;
 use crate::format::status_json::{Status, config_of};
+use crate::node::check;
+use ha_engine::size;
 
 /// The timeout for the lock holder's status. It is short, because a failover request should reach the store before the lock of a frozen
 /// leader expires.

@@ -7,26 +7,17 @@ use std::{env, fs, io};
 
 use dcs_core::registry::Registry;
 
-use super::target::Global;
+use super::options::Global;
 use crate::config::{ConfigError, Environment, LocalConfig, Origin};
 use crate::console::failure::Failure;
 use crate::control::open;
-pub use crate::control::settings::Settings;
 
 /// The configuration directory of the packaged services.
 pub(super) const INSTALLED: &str = "/etc/quorate";
 
-/// Finds and loads the configuration. The store given with `-d` replaces the configured one.
-///
-/// # Errors
-///
-/// A named file is missing, a file cannot be read, or the store URL is invalid.
-pub fn load(global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
-    load_with(&crate::builtin_stores(), global, environment, None)
-}
-
-/// Like [`load`], with the stores of `registry`. If nothing else names a store, it reads the service's file in `installed`.
-pub(super) fn load_with(
+/// Finds and loads the configuration. The store given with `-d` replaces the configured one. If nothing else names a store, it reads
+/// the service's file in `installed`.
+pub(super) fn load(
     registry: &Registry,
     global: &Global,
     environment: Environment,
@@ -79,7 +70,7 @@ fn service_file(directory: &Path) -> Result<Option<PathBuf>, Failure> {
 }
 
 /// Converts a configuration error to a failure.
-pub fn unusable(error: &ConfigError) -> Failure {
+pub(super) fn unusable(error: &ConfigError) -> Failure {
     open::unusable(error).into()
 }
 

@@ -14,22 +14,21 @@ use dcs_core::keys::{ClusterPath, Key};
 use dcs_core::memory::Server;
 use dcs_core::model::{ClusterView, MemberName, Revision};
 use dcs_core::{Dcs, Deadline, Expect, KeyValueStore, Timing, TokioClock};
-use ha_engine::postgres::inquiry::{Login, Refusal};
+use ha_engine::postgres::user_query::{Login, Refusal};
 use http::Method;
 use jiff::tz::{Offset, TimeZone};
 use serde_json::Value;
 
-use super::agents::{Agents, Answer, Unreachable};
 use super::arguments::Request;
-use super::context::{Cluster, Context, Stores};
+use super::context::{Context, Stores};
 use super::databases::{self, Databases, Question};
 use super::editor::Programs;
-use super::settings::Settings;
 use super::time::LocalTime;
-use super::tool::execute_job;
 use crate::console::failure::Failure;
 use crate::console::prompt::{Answers, Console};
 use crate::control::Client;
+use crate::control::agents::{Agents, Answer, Unreachable};
+use crate::control::settings::Settings;
 
 /// Returns the view of a cluster whose store holds `keys`, which are relative to the cluster's path.
 pub(crate) fn view(keys: &[(&str, &str)]) -> ClusterView {
@@ -67,7 +66,7 @@ pub(crate) const DEMO: [(&str, &str); 6] = [
 /// A test fixture: `quoratectl` with its store, user input, agents and databases.
 pub(crate) struct Tool {
     pub(crate) settings: Settings,
-    pub(crate) programs: Programs,
+    pub(super) programs: Programs,
     name: &'static str,
     server: Arc<Server>,
     answers: Vec<Step>,
@@ -183,7 +182,7 @@ impl Tool {
     }
 
     /// Adds a server with this result. Other servers are unreachable.
-    pub(crate) fn database(mut self, host: &str, result: Result<databases::Outcome, Refusal>) -> Self {
+    pub(super) fn database(mut self, host: &str, result: Result<databases::Outcome, Refusal>) -> Self {
         self.databases.results.push((host.to_owned(), result));
         self
     }
@@ -196,7 +195,7 @@ impl Tool {
     /// Returns a library client for the same store and agents.
     pub(crate) fn client(&self) -> Client {
         let dcs = self.server.dcs(ClusterPath::new(None, "demo"), MemberName::from(""), timing());
-        Client::new(Cluster::new("demo", None, dcs, self.settings.clone()), Arc::new(self.agents.clone()))
+        Client::new("demo", None, dcs, self.settings.clone(), Arc::new(self.agents.clone())).with_timeout(Duration::from_secs(600))
     }
 
     /// Returns the number of requests that the store has received, excluding waits.
@@ -210,14 +209,15 @@ impl Tool {
         plan.set_connection(Connection::Silent);
         let store = FaultyStore::new(self.server.client(timing()), plan);
         let dcs = KeyValueDcs::new(store, Arc::clone(self.server.clock()), ClusterPath::new(None, "demo"), MemberName::from(""), timing());
-        Client::new(Cluster::new("demo", None, Arc::new(dcs), self.settings.clone()), Arc::new(self.agents.clone()))
+        Client::new("demo", None, Arc::new(dcs), self.settings.clone(), Arc::new(self.agents.clone()))
+            .with_timeout(Duration::from_secs(600))
     }
 
     /// Runs a command line. `arguments` excludes the program name.
     pub(crate) async fn run(&mut self, arguments: &[&str]) -> Outcome {
         let line = std::iter::once(&self.name).chain(arguments).map(OsString::from);
-        let (is_strict, job) = match Request::parse(line) {
-            Ok(Request::Run { is_strict, job, .. }) => (is_strict, *job),
+        let invocation = match Request::parse(line) {
+            Ok(Request::Run(invocation)) => invocation,
             Ok(Request::ShellSupport(wanted)) => panic!("{wanted:?} is not a cluster command"),
             Ok(Request::HelpOrVersion(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
             Err(failure) => return Outcome { printed: String::new(), failure: Some(failure), requests: Vec::new() },
@@ -227,18 +227,18 @@ impl Tool {
         let answers = ScriptedAnswers(self.answers.drain(..).collect());
         let mut context = Context {
             program: self.name.to_owned(),
-            command: job.name(),
             settings: self.settings.clone(),
-            console: Console::new(Box::new(printed.clone()), false, Box::new(answers)).strict(is_strict),
+            console: Console::new(Box::new(printed.clone()), false, Box::new(answers)).strict(invocation.is_strict),
             time: LocalTime::new(Arc::clone(self.server.clock()), TimeZone::fixed(Offset::constant(2))),
             stores: Box::new(MemoryStores(Arc::clone(&self.server))),
             #[cfg(feature = "raft")]
             raft: self.raft.clone(),
-            agents: Box::new(self.agents.clone()),
+            agents: Arc::new(self.agents.clone()),
+            certificates: crate::certificates::Files::default(),
             databases: Box::new(self.databases.clone()),
             programs: self.programs.clone(),
         };
-        let failure = execute_job(&mut context, job).await.err();
+        let failure = invocation.run(&mut context).await.err();
         let requests = std::mem::take(&mut self.agents.lock().requests);
         Outcome { printed: printed.text(), failure, requests }
     }

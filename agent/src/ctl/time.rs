@@ -7,32 +7,32 @@ use std::time::Duration;
 use dcs_core::codec::{ScheduleError, parse_schedule};
 use dcs_core::model::ScheduledTime;
 use dcs_core::{BootClock, Clock};
-use ha_engine::operation::in_utc_with_age;
-use jiff::Zoned;
+use ha_engine::admin::in_utc_with_age;
+use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
 use crate::console::failure::Failure;
 
 /// The user's clock and time zone.
 #[derive(Clone, Debug)]
-pub struct LocalTime {
+pub(super) struct LocalTime {
     clock: Arc<dyn Clock>,
     zone: TimeZone,
 }
 
 impl LocalTime {
     /// Uses the given clock and time zone.
-    pub fn new(clock: Arc<dyn Clock>, zone: TimeZone) -> Self {
+    pub(super) fn new(clock: Arc<dyn Clock>, zone: TimeZone) -> Self {
         Self { clock, zone }
     }
 
     /// Uses the system's clock and time zone.
-    pub fn system() -> Self {
+    pub(super) fn system() -> Self {
         Self::new(Arc::new(BootClock), TimeZone::system())
     }
 
-    fn now(&self) -> Zoned {
-        self.clock.wall().to_zoned(self.zone.clone())
+    fn now(&self) -> ZonedDateTime {
+        self.clock.wall().to_zoned_datetime(self.zone.clone())
     }
 
     pub(crate) fn instant(&self) -> jiff::Timestamp {
@@ -40,30 +40,30 @@ impl LocalTime {
     }
 
     /// Formats the current time for event lines: `2031-01-02 03:04:05.67890`.
-    pub fn event(&self) -> String {
+    pub(super) fn event(&self) -> String {
         let now = self.now();
         format!("{}.{:05}", now.strftime("%Y-%m-%d %H:%M:%S"), now.subsec_nanosecond() / 10_000)
     }
 
     /// Formats the current time in whole seconds: `2031-01-02 03:04:05`.
-    pub fn seconds(&self) -> String {
+    pub(super) fn seconds(&self) -> String {
         self.now().strftime("%Y-%m-%d %H:%M:%S").to_string()
     }
 
     /// Formats the current time for log lines: `2031-01-02 03:04:05,678`.
-    pub fn log(&self) -> String {
+    pub(super) fn log(&self) -> String {
         let now = self.now();
         format!("{},{:03}", now.strftime("%Y-%m-%d %H:%M:%S"), now.subsec_nanosecond() / 1_000_000)
     }
 
     /// Formats `moment` with milliseconds: `2031-01-02 03:04:05.678`.
-    pub fn millis(&self, moment: jiff::Timestamp) -> String {
-        let moment = moment.to_zoned(self.zone.clone());
+    pub(super) fn millis(&self, moment: jiff::Timestamp) -> String {
+        let moment = moment.to_zoned_datetime(self.zone.clone());
         format!("{}.{:03}", moment.strftime("%Y-%m-%d %H:%M:%S"), moment.subsec_nanosecond() / 1_000_000)
     }
 
     /// Returns the time `span` before now, or `None` if it is out of range.
-    pub fn ago(&self, span: Duration) -> Option<jiff::Timestamp> {
+    pub(super) fn ago(&self, span: Duration) -> Option<jiff::Timestamp> {
         self.clock.wall().checked_sub(span).ok()
     }
 
@@ -73,7 +73,7 @@ impl LocalTime {
     }
 
     /// Formats the time one hour from now, for the example in prompts: `2031-01-02T04:04`.
-    pub fn next_hour(&self) -> String {
+    pub(super) fn next_hour(&self) -> String {
         let next = self.now().saturating_add(Duration::from_secs(3600));
         next.strftime("%Y-%m-%dT%H:%M").to_string()
     }
@@ -83,7 +83,7 @@ impl LocalTime {
     /// # Errors
     ///
     /// The text is not a valid time.
-    pub fn scheduled(&self, text: &str) -> Result<Option<ScheduledTime>, Failure> {
+    pub(super) fn scheduled(&self, text: &str) -> Result<Option<ScheduledTime>, Failure> {
         if text.is_empty() || text == "now" {
             return Ok(None);
         }
@@ -93,7 +93,7 @@ impl LocalTime {
         match parse_schedule(text) {
             Ok(time) => Ok(Some(time)),
             Err(ScheduleError::NoTimeZone(civil)) => {
-                let zoned = civil.to_zoned(self.zone.clone()).map_err(|_| unreadable())?;
+                let zoned = civil.to_zoned_datetime(self.zone.clone()).map_err(|_| unreadable())?;
                 Ok(Some(ScheduledTime::from(&zoned)))
             }
             Err(ScheduleError::NotParsable) => Err(unreadable()),
@@ -102,7 +102,7 @@ impl LocalTime {
 }
 
 /// Displays a scheduled time with a space between date and time: `2031-01-01 00:00:00+01:00`.
-pub struct Spaced(pub ScheduledTime);
+pub(super) struct Spaced(pub ScheduledTime);
 
 impl fmt::Display for Spaced {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,12 +1,12 @@
 //! Parses times given to a command, and resolves an ambiguous time zone abbreviation with the cluster's `log_timezone`.
 
 use dcs_core::model::{ClusterView, ScheduledTime};
-use ha_engine::operation::ZonedTime;
+use ha_engine::admin::ZonedTime;
 
 use super::context::Context;
 use crate::console::failure::Failure;
 use crate::control::preflight::diagnostics;
-use crate::control::session::leader_first;
+use crate::control::requests::leader_first;
 
 /// Returns `text` with a zone name or abbreviation replaced by its offset. Awaits `view` only for an ambiguous abbreviation.
 pub(crate) async fn with_offset(

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 /// The cluster-wide modes from the dynamic configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Modes {
+pub(crate) struct Modes {
     /// Maintenance mode.
     pub pause: bool,
     /// Whether and how commits wait for standbys.
@@ -25,21 +25,21 @@ impl From<&GlobalConfig> for Modes {
 
 impl Modes {
     /// Reads the modes from a dynamic configuration, even one with invalid timings.
-    pub fn of_document(document: &Map<String, Value>) -> Self {
+    pub(crate) fn of_document(document: &Map<String, Value>) -> Self {
         let parse = |document: &Map<String, Value>| GlobalConfig::from_document(document).ok().map(|(config, _)| config);
         let config = parse(document).or_else(|| Some(parse(&Map::new())?.with_modes_of(document)));
         config.as_ref().map_or_else(Self::default, Self::from)
     }
 
     /// Reads the modes from `view`, or returns `last_known` if it has no readable configuration.
-    pub fn of_view(view: &ClusterView, last_known: Self) -> Self {
+    pub(crate) fn of_view(view: &ClusterView, last_known: Self) -> Self {
         let document = view.config.as_ref().and_then(|config| config.data.as_ref());
         document.map_or(last_known, Self::of_document)
     }
 }
 
 /// Returns the cluster as JSON: `members`, plus `pause` and `scheduled_switchover` if set. The caller adds the scope.
-pub fn cluster_json(view: &ClusterView, modes: Modes) -> Map<String, Value> {
+pub(crate) fn cluster_json(view: &ClusterView, modes: Modes) -> Map<String, Value> {
     let mut members: Vec<&Member> = view.members.iter().collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
     let members = members.into_iter().map(|member| Value::Object(member_json(view, modes, member))).collect();
@@ -54,7 +54,7 @@ pub fn cluster_json(view: &ClusterView, modes: Modes) -> Map<String, Value> {
 }
 
 /// Returns one member as JSON.
-pub fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<String, Value> {
+pub(crate) fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<String, Value> {
     let record = &member.record;
     let leads = view.leader_name() == Some(&member.name);
     let role = role(view, modes, member);
@@ -89,7 +89,7 @@ pub fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<Str
 }
 
 /// Returns the role that member lists show for `member`.
-pub fn role(view: &ClusterView, modes: Modes, member: &Member) -> &'static str {
+pub(crate) fn role(view: &ClusterView, modes: Modes, member: &Member) -> &'static str {
     if view.leader_name() == Some(&member.name) {
         return if modes.standby_cluster { "standby_leader" } else { "leader" };
     }

@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use dcs_core::codec::python;
-pub use dcs_core::codec::python::{quoted, text};
+pub(crate) use dcs_core::codec::python::{quoted, text};
 use serde_json::Value;
 
 /// Formats `value` as one line of ASCII-only JSON, with `, ` and `: ` as separators.
-pub fn json(value: &Value) -> String {
+pub(crate) fn json(value: &Value) -> String {
     let mut text = String::new();
     write_json(&mut text, value);
     text
@@ -64,7 +64,7 @@ fn write_json_string(text: &mut String, string: &str) {
 }
 
 /// Formats a list of names as Python prints it: `['a', 'b']`.
-pub fn name_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn name_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     format!("[{}]", names.into_iter().map(quoted).collect::<Vec<_>>().join(", "))
 }
 

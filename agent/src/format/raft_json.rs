@@ -4,7 +4,7 @@ use dcs_raft::status::{PeerStatus, Status};
 use serde_json::{Value, json};
 
 /// Returns the status of a node as JSON. IDs are hexadecimal strings, as in the log, because JSON parsers would round such large numbers.
-pub fn status_json(status: &Status) -> Value {
+pub(crate) fn status_json(status: &Status) -> Value {
     json!({
         "id": status.id.to_string(),
         "address": status.address,
@@ -28,7 +28,7 @@ pub fn status_json(status: &Status) -> Value {
 }
 
 /// Returns the number of log entries not yet compacted into a snapshot.
-pub fn log_entries(status: &Status) -> u64 {
+pub(crate) fn log_entries(status: &Status) -> u64 {
     status.last_index.saturating_sub(status.snapshot_index)
 }
 

@@ -9,6 +9,10 @@ use serde_json::{Map, Value};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Status<'a>(pub(crate) &'a Value);
 
+/// The oldest release whose agents can share a cluster with this version, and the releases before it.
+const OLDEST_SUPPORTED_RELEASE: &str = "0.1.3";
+const UNSUPPORTED_RELEASES: [&str; 3] = ["0.1.0", "0.1.1", "0.1.2"];
+
 /// The values of `reason` in `quorate.unapplied_config`.
 pub(crate) const REJECTED: &str = "rejected";
 pub(crate) const DEFERRED: &str = "deferred";
@@ -45,11 +49,27 @@ impl<'a> Status<'a> {
         self.0[name] == true
     }
 
+    /// Returns the version of Quorate that the member runs. Patroni reports none.
+    pub(crate) fn agent_version(self) -> Option<&'a str> {
+        self.0["quorate"]["version"].as_str()
+    }
+
+    /// Returns the problem and its remedy if the member `name` runs a release of Quorate that this version cannot run beside.
+    pub(crate) fn unsupported_release(self, name: &str) -> Option<String> {
+        let version = self.agent_version()?;
+        UNSUPPORTED_RELEASES.contains(&version).then(|| {
+            format!(
+                "{name} runs Quorate {version}, which cannot run beside this version\n\n\
+                 hint: first upgrade every member to {OLDEST_SUPPORTED_RELEASE}, with that release's programs"
+            )
+        })
+    }
+
     pub(crate) fn server_version(self) -> Option<u64> {
         self.0["server_version"].as_u64()
     }
 
-    /// Returns the revision of the dynamic configuration that the agent has applied. Patroni and Quorate 0.1.1 report none.
+    /// Returns the revision of the dynamic configuration that the agent has applied. Patroni reports none.
     pub(crate) fn config_revision(self) -> Option<&'a str> {
         self.0["quorate"]["config_revision"].as_str()
     }
@@ -78,7 +98,7 @@ impl<'a> Status<'a> {
         self.0["quorate"]["task"].is_string()
     }
 
-    /// Whether the agent reports that it runs no task. Patroni and older agents do not report tasks.
+    /// Whether the agent reports that it runs no task. Patroni does not report tasks.
     pub(crate) fn has_no_task(self) -> bool {
         self.0["quorate"].get("task").is_some_and(Value::is_null)
     }

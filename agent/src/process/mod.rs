@@ -1,6 +1,7 @@
-//! Integration with the operating system: the boot clock, PID 1, systemd and in-place upgrades.
+//! Integration with the operating system: the boot clock, PID 1, signals, systemd and in-place upgrades.
 
 pub(crate) mod clock;
-pub mod pid1;
-pub mod systemd;
+pub(crate) mod pid1;
+pub(crate) mod signals;
+pub(crate) mod systemd;
 pub(crate) mod upgrade;

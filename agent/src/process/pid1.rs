@@ -17,7 +17,7 @@ const FORWARDED_SIGNALS: [Signal; 7] =
     [Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGINT, Signal::SIGABRT, Signal::SIGTERM];
 
 /// Whether this process is PID 1.
-pub fn is_this() -> bool {
+pub(crate) fn is_this() -> bool {
     std::process::id() == 1
 }
 
@@ -26,7 +26,7 @@ pub fn is_this() -> bool {
 /// # Errors
 ///
 /// The signal mask cannot be changed.
-pub fn receive_signals() -> io::Result<()> {
+pub(crate) fn receive_signals() -> io::Result<()> {
     Ok(SigSet::all().thread_unblock()?)
 }
 
@@ -37,7 +37,7 @@ pub fn receive_signals() -> io::Result<()> {
 /// # Errors
 ///
 /// The child cannot be started.
-pub fn run_this_program_in_a_child() -> io::Result<u8> {
+pub(crate) fn run_this_program_in_a_child() -> io::Result<u8> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut arguments = std::env::args_os();
     if let Some(name) = arguments.next() {

@@ -3,12 +3,12 @@
 use sd_notify::NotifyState;
 
 /// Notifies systemd that the main loop is about to start, or that a reload has finished.
-pub fn ready() {
+pub(crate) fn ready() {
     notify(&[NotifyState::Ready]);
 }
 
 /// Notifies systemd that a reload has begun.
-pub fn reloading() {
+pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => notify(&[NotifyState::Reloading, now]),
         Err(error) => tracing::debug!("cannot read the monotonic clock: {error}"),
@@ -16,7 +16,7 @@ pub fn reloading() {
 }
 
 /// Notifies systemd that shutdown has begun.
-pub fn stopping() {
+pub(crate) fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 

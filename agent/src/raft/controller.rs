@@ -10,7 +10,7 @@ use crate::config::{ConfigError, KeyError, LocalConfig, stores};
 
 /// The reason why a witness could not start.
 #[derive(Debug, thiserror::Error)]
-pub enum ControllerError {
+pub(crate) enum ControllerError {
     /// There is no `raft` section.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -21,7 +21,7 @@ pub enum ControllerError {
 
 /// A running witness.
 #[derive(Debug)]
-pub struct RaftController {
+pub(crate) struct RaftController {
     local: LocalConfig,
     node: Node,
 }
@@ -32,7 +32,7 @@ impl RaftController {
     /// # Errors
     ///
     /// The `raft` section is missing, has no `self_addr` or an unusable value, or its files or address cannot be used.
-    pub async fn start(local: LocalConfig) -> Result<Self, ControllerError> {
+    pub(crate) async fn start(local: LocalConfig) -> Result<Self, ControllerError> {
         local.log_repeated_keys();
         local.log_warnings_about("`raft.");
         let settings = local.raft()?;
@@ -48,13 +48,14 @@ impl RaftController {
     }
 
     /// Returns the Raft node.
-    pub fn node(&self) -> &Node {
+    #[cfg(test)]
+    pub(crate) fn node(&self) -> &Node {
         &self.node
     }
 
     /// Reloads the configuration. Certificates and the password apply to new connections; other changes need a restart. Errors are logged.
     /// Returns the active configuration, for the log settings.
-    pub async fn reload(&mut self) -> &LocalConfig {
+    pub(crate) async fn reload(&mut self) -> &LocalConfig {
         let read = self.local.read_again();
         read.iter().flatten().for_each(LocalConfig::log_repeated_keys);
         match read {
@@ -80,12 +81,12 @@ impl RaftController {
     }
 
     /// Waits until the node fails, which happens only on a storage error, and returns the reason.
-    pub async fn ended(&self) -> String {
+    pub(crate) async fn ended(&self) -> String {
         self.node.ended().await
     }
 
     /// Transfers leadership and closes the node's files.
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         self.node.stop().await;
     }
 }

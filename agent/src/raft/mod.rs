@@ -1,9 +1,9 @@
 //! Running and recovering an embedded Raft node without PostgreSQL.
 
 #[cfg(feature = "raft")]
-pub mod controller;
+pub(crate) mod controller;
 #[cfg(feature = "raft")]
-pub mod recover;
+pub(crate) mod recover;
 #[cfg(feature = "raft")]
 #[cfg(test)]
 pub(super) mod testing;

@@ -12,7 +12,7 @@ use dcs_raft::transport::Address;
 use crate::config::LocalConfig;
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
-use crate::ctl::raft_nodes::{RaftNodes, View, configured};
+use crate::control::raft::{RaftNodes, View, configured};
 
 /// Timeout for polling the other nodes.
 const POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -23,7 +23,7 @@ const POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 ///
 /// No node is configured, the node is running or has no files, a majority exists, the typed ID is wrong, or the new files cannot be
 /// written.
-pub async fn run(local: &LocalConfig, force: bool, console: &mut Console) -> Result<(), Failure> {
+pub(crate) async fn run(local: &LocalConfig, force: bool, console: &mut Console) -> Result<(), Failure> {
     let config = configured(local).map_err(Failure::error)?;
     let address = config
         .self_addr

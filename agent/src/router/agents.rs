@@ -168,7 +168,7 @@ fn log_link(member: &MemberName, failure: Option<&Failure>) {
         None => tracing::info!("connected to the agent of {member}"),
         Some(Failure::Unreachable(reason)) => tracing::info!("cannot reach the agent of {member}: {reason}"),
         Some(Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)) => tracing::info!("the agent of {member} is starting or stopping"),
-        Some(Failure::Refused(StatusCode::NOT_IMPLEMENTED)) => tracing::info!("{member} runs Patroni or an older agent: {EFFECT}"),
+        Some(Failure::Refused(StatusCode::NOT_IMPLEMENTED)) => tracing::info!("{member} runs Patroni: {EFFECT}"),
         Some(Failure::Refused(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) => tracing::warn!(
             "the agent of {member} refuses this router ({status}): {EFFECT}; check the router's `ctl` section and the agent's \
              `restapi.allowlist`"

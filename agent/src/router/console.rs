@@ -163,7 +163,7 @@ impl Console {
 
 /// Builds the command `verb` for one database, or for all databases if `database` is `*`.
 pub(super) fn command(verb: &str, database: &str) -> String {
-    if database == Database::ANY { verb.to_owned() } else { format!("{verb} \"{}\"", database.replace('"', "\"\"")) }
+    if database == Database::ANY { verb.to_owned() } else { format!("{verb} {}", postgres_protocol::escape::escape_identifier(database)) }
 }
 
 async fn next_table(session: &mut Pipeline) -> io::Result<Result<Response, String>> {

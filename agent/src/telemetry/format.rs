@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde_json::{Map, Value};
 
 use super::record::Record;
@@ -148,7 +148,7 @@ impl Formatter {
 
     /// Formats `time` in the local time zone: with the configured date format, or by default with milliseconds.
     fn time(&self, time: Timestamp) -> String {
-        let local = time.to_zoned(self.zone.clone());
+        let local = time.to_zoned_datetime(self.zone.clone());
         match &self.dateformat {
             Some(format) => formatted(format, &local),
             None => format!("{},{:03}", formatted("%Y-%m-%d %H:%M:%S", &local), local.millisecond()),
@@ -157,7 +157,7 @@ impl Formatter {
 }
 
 /// Formats `time` as `strftime` does. Unknown directives are copied unchanged.
-fn formatted(format: &str, time: &Zoned) -> String {
+fn formatted(format: &str, time: &ZonedDateTime) -> String {
     let config = jiff::fmt::strtime::Config::new().lenient(true);
     let mut text = String::new();
     match jiff::fmt::strtime::BrokenDownTime::from(time).format_with_config(&config, format, &mut jiff::fmt::StdFmtWrite(&mut text)) {

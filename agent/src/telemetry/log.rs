@@ -39,12 +39,12 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The queue was full, or the destination was blocked, when the process shut down. The exit status is then 5.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the log could not be written")]
-pub struct LogStuck;
+pub(crate) struct LogStuck;
 
 /// The log destination could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open the log file in `log.dir: {dir}`: {error}\n\nhint: the directory must exist and be writable by this user")]
-pub struct LogUnavailable {
+pub(crate) struct LogUnavailable {
     dir: String,
     error: io::Error,
 }
@@ -148,7 +148,7 @@ impl Queue {
 }
 
 /// The log of this process.
-pub struct Log {
+pub(crate) struct Log {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
     finished: std::sync::mpsc::Receiver<()>,
@@ -170,7 +170,7 @@ impl Log {
     /// # Errors
     ///
     /// A subscriber is already installed, or the thread cannot be spawned.
-    pub fn install(level: LogLevel) -> anyhow::Result<Self> {
+    pub(crate) fn install(level: LogLevel) -> anyhow::Result<Self> {
         let (log, layer) = Self::start(level)?;
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer))?;
         Ok(log)
@@ -181,7 +181,7 @@ impl Log {
     /// # Errors
     ///
     /// The thread cannot be spawned.
-    pub fn start(level: LogLevel) -> io::Result<(Self, LogLayer)> {
+    pub(crate) fn start(level: LogLevel) -> io::Result<(Self, LogLayer)> {
         let settings = LogSettings { level, ..LogSettings::default() };
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue { items: VecDeque::new(), records: 0, capacity: capacity(&settings) }),
@@ -207,7 +207,7 @@ impl Log {
     /// # Errors
     ///
     /// The log file could not be opened. The previous settings stay active.
-    pub fn apply(&mut self, settings: &LogSettings) -> Result<(), LogUnavailable> {
+    pub(crate) fn apply(&mut self, settings: &LogSettings) -> Result<(), LogUnavailable> {
         let sink = match &settings.file {
             None => NextSink::Stderr,
             Some(file) if self.open_dir.as_ref() == Some(&file.dir) => NextSink::SameFile(file.clone()),
@@ -233,12 +233,12 @@ impl Log {
     }
 
     /// Returns the state of the queue.
-    pub fn queue_state(&self) -> QueueState {
+    pub(crate) fn queue_state(&self) -> QueueState {
         self.handle().queue_state()
     }
 
     /// Returns a cheap handle for reading the state of the queue.
-    pub fn handle(&self) -> LogHandle {
+    pub(crate) fn handle(&self) -> LogHandle {
         LogHandle { shared: Arc::clone(&self.shared) }
     }
 
@@ -247,7 +247,7 @@ impl Log {
     /// # Errors
     ///
     /// The queue is full or the destination is blocked, so some records are lost.
-    pub fn shutdown(mut self) -> Result<(), LogStuck> {
+    pub(crate) fn shutdown(mut self) -> Result<(), LogStuck> {
         {
             let queue = self.shared.queue();
             if queue.records >= queue.capacity {
@@ -306,7 +306,7 @@ fn capacity(settings: &LogSettings) -> usize {
 }
 
 /// The layer that turns events into records.
-pub struct LogLayer {
+pub(crate) struct LogLayer {
     shared: Arc<Shared>,
 }
 

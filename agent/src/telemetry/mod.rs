@@ -3,9 +3,9 @@
 mod filter;
 mod format;
 mod idle_cycles;
-pub mod log;
+pub(crate) mod log;
 mod names;
 mod record;
-pub mod rolling;
+pub(crate) mod rolling;
 
-pub use self::log::{Log, LogHandle, LogLayer, LogStuck, LogUnavailable, QueueState};
+pub(crate) use self::log::{Log, LogHandle, QueueState};

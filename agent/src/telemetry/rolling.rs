@@ -10,11 +10,11 @@ use ha_engine::postgres::umask;
 use crate::config::LogFile;
 
 /// The name of the file in the configured directory.
-pub const FILE_NAME: &str = "patroni.log";
+pub(crate) const FILE_NAME: &str = "patroni.log";
 
 /// The log file.
 #[derive(Debug)]
-pub struct RollingFile {
+pub(crate) struct RollingFile {
     settings: LogFile,
     path: PathBuf,
     file: File,
@@ -26,19 +26,19 @@ impl RollingFile {
     /// # Errors
     ///
     /// The directory is missing or not writable.
-    pub fn open(settings: LogFile) -> io::Result<Self> {
+    pub(crate) fn open(settings: LogFile) -> io::Result<Self> {
         let path = settings.dir.join(FILE_NAME);
         let file = open(&path, settings.mode)?;
         Ok(Self { settings, path, file })
     }
 
     /// Returns the directory of the log file.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.settings.dir
     }
 
     /// Sets new rotation limits for the same file.
-    pub fn set_limits(&mut self, settings: LogFile) {
+    pub(crate) fn set_limits(&mut self, settings: LogFile) {
         self.settings = settings;
     }
 
@@ -47,7 +47,7 @@ impl RollingFile {
     /// # Errors
     ///
     /// The line was not written, or was written only in part. The file stays usable.
-    pub fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
+    pub(crate) fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
         let limit = self.settings.file_size;
         // Check each time: logrotate may have truncated the file. A pipe or terminal has no size and is never rotated.
         let size = self.file.metadata()?.len();

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dcs_core::{BootClock, Deadline};
-use ha_engine::ports::Postgres as _;
+use ha_engine::ports::postgres::{PostgresConfig as _, PostgresProcess as _, PostgresStatus as _};
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{EffectiveSettings, SettingsSource as _};
 use serde_json::Value;

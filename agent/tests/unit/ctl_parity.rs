@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use ha_engine::decide::member::COMPATIBLE_VERSION;
+use ha_engine::decide::COMPATIBLE_VERSION;
 use serde_json::Value;
 
 use crate::console::failure::Failure;

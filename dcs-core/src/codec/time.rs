@@ -1,6 +1,7 @@
 //! Parses timestamps written by operators and other agents.
 
 use jiff::civil::{Date, DateTime, Time};
+use jiff::fmt::strtime::BrokenDownTime;
 use jiff::tz::Offset;
 
 use crate::model::ScheduledTime;
@@ -26,13 +27,16 @@ pub enum ScheduleError {
 /// See [`ScheduleError`]. The REST API responds differently to the two cases.
 pub fn parse_schedule(text: &str) -> Result<ScheduledTime, ScheduleError> {
     let numeric = with_numeric_date(text);
-    let mut input = Input(numeric.as_deref().unwrap_or(text).trim());
-    let civil = input.date_time().ok_or(ScheduleError::NotParsable)?;
-    input.skip_spaces();
-    if input.0.is_empty() {
+    let text = numeric.as_deref().unwrap_or(text).trim().to_ascii_uppercase().replace(',', ".");
+    let (civil, zone) = date_and_time(&text).ok_or(ScheduleError::NotParsable)?;
+    // The library reads the leap second 60 as 59, which Patroni refuses.
+    if civil.second() == 59 && text.strip_suffix(zone).and_then(|time| time.split('.').next()).is_some_and(is_leap_second) {
+        return Err(ScheduleError::NotParsable);
+    }
+    if zone.is_empty() {
         return Err(ScheduleError::NoTimeZone(civil));
     }
-    let offset = input.offset().filter(|_| input.0.is_empty()).ok_or(ScheduleError::NotParsable)?;
+    let offset = offset(zone.trim_start()).ok_or(ScheduleError::NotParsable)?;
     let instant = offset.to_timestamp(civil).map_err(|_| ScheduleError::NotParsable)?;
     Ok(ScheduledTime::new(instant, offset))
 }
@@ -64,116 +68,41 @@ fn with_numeric_date(text: &str) -> Option<String> {
         .then(|| format!("{date} {}", words.join(" ")))
 }
 
-/// The remaining unparsed input.
-struct Input<'a>(&'a str);
-
-impl Input<'_> {
-    fn date_time(&mut self) -> Option<DateTime> {
-        let date = self.date()?;
-        let separator = self.0.starts_with(['T', 't', ' ']);
-        if !separator {
-            return self.0.is_empty().then(|| date.to_datetime(Time::midnight()));
-        }
-        if !self.skip('T') && !self.skip('t') {
-            self.skip_spaces();
-        }
-        Some(date.to_datetime(self.time()?))
-    }
-
-    fn date(&mut self) -> Option<Date> {
-        let year = self.digits(4)?;
-        let separator = ['-', '/'].into_iter().find(|separator| self.skip(*separator));
-        let (month, day) = match separator {
-            Some(separator) => (self.number()?, self.skip(separator).then(|| self.number())??),
-            None => (self.digits(2)?, self.digits(2)?),
-        };
-        Date::new(i16::try_from(year).ok()?, small(month)?, small(day)?).ok()
-    }
-
-    fn time(&mut self) -> Option<Time> {
-        let (minute, second, more);
-        let hour = self.number()?;
-        if self.skip(':') {
-            minute = self.number()?;
-            more = self.skip(':');
-            second = if more { self.number()? } else { 0 };
-        } else {
-            let is_number = |input: &Self| input.0.starts_with(|next: char| next.is_ascii_digit());
-            minute = if is_number(self) { self.digits(2)? } else { 0 };
-            more = is_number(self);
-            second = if more { self.digits(2)? } else { 0 };
-        }
-        let nanoseconds = if more && (self.skip('.') || self.skip(',')) { self.fraction()? } else { 0 };
-        Time::new(small(self.hour_of_day(hour)?)?, small(minute)?, small(second)?, nanoseconds).ok()
-    }
-
-    /// Applies a following `AM` or `PM` to `hour`.
-    fn hour_of_day(&mut self, hour: i32) -> Option<i32> {
-        let Some((word, rest)) = self.0.trim_start_matches(' ').split_at_checked(2) else { return Some(hour) };
-        let Some(half) = [("am", 0), ("pm", 12)].into_iter().find_map(|(name, half)| word.eq_ignore_ascii_case(name).then_some(half))
-        else {
-            return Some(hour);
-        };
-        self.0 = rest;
-        (1..=12).contains(&hour).then_some(hour % 12 + half)
-    }
-
-    /// Parses the digits after the decimal point as nanoseconds, truncating any further precision.
-    fn fraction(&mut self) -> Option<i32> {
-        let end = self.0.find(|next: char| !next.is_ascii_digit()).unwrap_or(self.0.len());
-        let (digits, rest) = self.0.split_at(end);
-        self.0 = rest;
-        let padded = format!("{digits:0<9}");
-        if digits.is_empty() { None } else { padded.get(..9)?.parse().ok() }
-    }
-
-    fn offset(&mut self) -> Option<Offset> {
-        for name in ["Z", "UTC", "GMT"] {
-            if self.0.eq_ignore_ascii_case(name) {
-                self.0 = "";
-                return Some(Offset::UTC);
-            }
-        }
-        let sign = if self.skip('+') {
-            1
-        } else if self.skip('-') {
-            -1
-        } else {
-            return None;
-        };
-        let hours = self.number()?;
-        let minutes = if self.skip(':') || !self.0.is_empty() { self.digits(2)? } else { 0 };
-        if hours > 23 || minutes > 59 {
-            return None;
-        }
-        Offset::from_seconds(sign * (hours * 3600 + minutes * 60)).ok()
-    }
-
-    /// One or two decimal digits.
-    fn number(&mut self) -> Option<i32> {
-        self.digits(2).or_else(|| self.digits(1))
-    }
-
-    /// Exactly `count` decimal digits.
-    fn digits(&mut self, count: usize) -> Option<i32> {
-        let digits = self.0.get(..count).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))?;
-        self.0 = &self.0[count..];
-        digits.parse().ok()
-    }
-
-    fn skip(&mut self, expected: char) -> bool {
-        let rest = self.0.strip_prefix(expected);
-        self.0 = rest.unwrap_or(self.0);
-        rest.is_some()
-    }
-
-    fn skip_spaces(&mut self) {
-        self.0 = self.0.trim_start_matches(' ');
-    }
+/// Whether the last number in `text` ends with 60.
+fn is_leap_second(text: &str) -> bool {
+    text.trim_end_matches(|character: char| !character.is_ascii_digit()).ends_with("60")
 }
 
-fn small(number: i32) -> Option<i8> {
-    i8::try_from(number).ok()
+/// The accepted forms. A form comes before those that match its beginning.
+const DATES: [&str; 3] = ["%Y-%m-%d", "%Y/%m/%d", "%Y%m%d"];
+const TIMES: [&str; 8] = ["%I:%M:%S%.f %p", "%I:%M %p", "%I %p", "%H:%M:%S%.f", "%H:%M", "%H%M%S%.f", "%H%M", "%H"];
+
+/// Parses the beginning of `text` in the first of `formats` that matches, and returns the rest too.
+fn prefix<'t>(formats: &[&str], text: &'t str) -> Option<(BrokenDownTime, &'t str)> {
+    let (parsed, length) = formats.iter().find_map(|format| BrokenDownTime::parse_prefix(format, text).ok())?;
+    Some((parsed, text.get(length..)?))
+}
+
+fn date_and_time(text: &str) -> Option<(DateTime, &str)> {
+    // `%Y` also accepts a shorter year, which could be the day.
+    let has_year = text.get(..4)?.bytes().all(|byte| byte.is_ascii_digit());
+    let (date, rest) = prefix(&DATES, text).filter(|_| has_year)?;
+    let date = date.to_date().ok()?;
+    if rest.is_empty() {
+        return Some((date.to_datetime(Time::midnight()), rest));
+    }
+    let (time, rest) = prefix(&TIMES, rest.strip_prefix(['T', ' '])?.trim_start())?;
+    Some((date.to_datetime(time.to_time().ok()?), rest))
+}
+
+/// Parses an offset. `%z` would reject an hour with one digit.
+fn offset(text: &str) -> Option<Offset> {
+    if ["Z", "UTC", "GMT"].contains(&text) {
+        return Some(Offset::UTC);
+    }
+    let (time, rest) = prefix(&["%H:%M", "%H%M", "%H"], text.strip_prefix(['+', '-'])?)?;
+    let offset = Offset::try_from(time.to_time().ok().filter(|_| rest.is_empty())?.duration_since(Time::midnight())).ok()?;
+    Some(if text.starts_with('-') { -offset } else { offset })
 }
 
 #[cfg(test)]
@@ -223,6 +152,7 @@ mod tests {
             "now",
             "tomorrow",
             "07:08",
+            "30-05-06 07:08Z",
             "2030-13-06T07:08:00Z",
             "2030-02-30T07:08:00Z",
             "2030-05-06T25:08:00Z",

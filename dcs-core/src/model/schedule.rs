@@ -3,7 +3,7 @@
 use std::fmt;
 
 use jiff::tz::Offset;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 /// An instant together with the offset it was written with, so that it prints as it was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +29,8 @@ impl ScheduledTime {
     }
 }
 
-impl From<&Zoned> for ScheduledTime {
-    fn from(zoned: &Zoned) -> Self {
+impl From<&ZonedDateTime> for ScheduledTime {
+    fn from(zoned: &ZonedDateTime) -> Self {
         Self { instant: zoned.timestamp(), offset: zoned.offset() }
     }
 }

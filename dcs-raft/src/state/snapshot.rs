@@ -21,13 +21,15 @@ pub enum DecodeError {
     Damaged(&'static str),
     /// Deserialization failed.
     #[error("it is damaged")]
-    Unreadable(#[source] postcard::Error),
+    Unreadable(#[source] crate::record::DecodingError),
 }
 
 impl State {
     /// Encodes the state. The encoding is deterministic.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("a state has no part that postcard cannot write, and memory grows")
+        let mut bytes = vec![VERSION];
+        postcard::to_extend(self, &mut bytes).expect("a state has no part that postcard cannot write, and memory grows");
+        bytes
     }
 
     /// Decodes a state from a snapshot.

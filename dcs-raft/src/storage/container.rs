@@ -201,17 +201,17 @@ impl Container {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.ensure_synced()?;
-        self.file.write(offset, data)
+        Ok(self.file.write(offset, data)?)
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.ensure_synced()?;
-        self.file.set_len(length)
+        Ok(self.file.set_len(length)?)
     }
 
     fn sync(&self) -> io::Result<()> {
         self.ensure_synced()?;
-        self.file.sync_data().inspect_err(|_| self.sync_failed.store(true, Ordering::Release))
+        Ok(self.file.sync_data().inspect_err(|_| self.sync_failed.store(true, Ordering::Release))?)
     }
 
     fn ensure_synced(&self) -> io::Result<()> {
@@ -237,27 +237,27 @@ struct Database {
 }
 
 impl StorageBackend for Database {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.container.file.len()?.saturating_sub(DATABASE))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.container.file.read(offset.saturating_add(DATABASE), out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.container.set_len(len.saturating_add(DATABASE))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.container.set_len(len.saturating_add(DATABASE))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.container.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.container.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.container.write(offset.saturating_add(DATABASE), data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.container.write(offset.saturating_add(DATABASE), data)?)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.container.file.close()
     }
 

@@ -114,10 +114,6 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-fn backend(file: File) -> io::Result<Arc<dyn StorageBackend>> {
-    Ok(Arc::new(FileBackend::new(file).map_err(io::Error::other)?))
-}
-
 impl Medium for Directory {
     fn place(&self) -> String {
         self.file().display().to_string()
@@ -129,7 +125,7 @@ impl Medium for Directory {
                 // The process that created the file may have been killed before it synced the directory.
                 sync_directory(&self.path)?;
                 sync_parent(&self.path)?;
-                backend(file).map(Some)
+                Ok(Some(Arc::new(FileBackend::new(file))))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -140,7 +136,7 @@ impl Medium for Directory {
         self.ensure()?;
         let name = format!("{FILE_NAME}.{:016x}.new", fastrand::u64(..));
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(self.path.join(&name))?;
-        Ok(Fresh { file: backend(file)?, name })
+        Ok(Fresh { file: Arc::new(FileBackend::new(file)), name })
     }
 
     fn install(&self, fresh: &Fresh, replace: bool) -> io::Result<bool> {

@@ -50,8 +50,9 @@ fn checksum(place: Place, bytes: &[u8]) -> [u8; CHECKSUM] {
     hasher.finalize().to_be_bytes()
 }
 
-pub(crate) fn encode<T: Serialize>(place: Place, value: &T) -> Result<Vec<u8>, postcard::Error> {
-    let mut bytes = postcard::to_extend(value, vec![0; CHECKSUM])?;
+pub(crate) fn encode<T: Serialize>(place: Place, value: &T) -> Result<Vec<u8>, crate::record::EncodingError> {
+    let mut bytes = vec![0; CHECKSUM];
+    postcard::to_extend(value, &mut bytes)?;
     let sum = checksum(place, &bytes[CHECKSUM..]);
     bytes[..CHECKSUM].copy_from_slice(&sum);
     Ok(bytes)

@@ -382,7 +382,7 @@ enum Failure {
     #[error(transparent)]
     Batch(#[from] BatchError),
     #[error("a record cannot be encoded: {0}")]
-    Encode(#[from] postcard::Error),
+    Encode(#[from] crate::record::EncodingError),
 }
 
 impl Failure {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ::redb::StorageBackend;
+use ::redb::{BackendError, StorageBackend};
 
 use crate::storage::medium::{Fresh, Medium};
 
@@ -280,21 +280,21 @@ struct Handle {
 }
 
 impl Handle {
-    fn with<T>(&self, action: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
+    fn with<T>(&self, action: impl FnOnce(&mut Disk) -> io::Result<T>) -> Result<T, BackendError> {
         let mut disk = self.disk.lock();
         if disk.boots != self.boot || disk.power_off {
-            return Err(io::Error::other("the power was off"));
+            return Err(io::Error::other("the power was off").into());
         }
-        action(&mut disk)
+        Ok(action(&mut disk)?)
     }
 }
 
 impl StorageBackend for Handle {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.with(|disk| Ok(disk.files[self.file].cached.len() as u64))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.with(|disk| {
             let start = usize::try_from(offset).unwrap_or(usize::MAX);
             let found = disk.files[self.file].cached.get(start..start.saturating_add(out.len()));
@@ -303,7 +303,7 @@ impl StorageBackend for Handle {
         })
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.with(|disk| {
             let length = usize::try_from(len).map_err(io::Error::other)?;
             disk.fallible_operation()?;
@@ -316,7 +316,7 @@ impl StorageBackend for Handle {
         })
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.with(|disk| {
             disk.operation()?;
             let fails = disk.failing_syncs > 0 || disk.breaks_at == Some(disk.operations);
@@ -331,7 +331,7 @@ impl StorageBackend for Handle {
         })
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.with(|disk| {
             let mut at = usize::try_from(offset).map_err(io::Error::other)?;
             disk.allocate(self.file, at, data.len())?;

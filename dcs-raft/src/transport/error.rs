@@ -86,7 +86,7 @@ pub enum TransportError {
     Damaged,
     /// A frame cannot be decoded.
     #[error("cannot decode a frame")]
-    Malformed(#[source] postcard::Error),
+    Malformed(#[source] dcs_core::BoxError),
     /// The peer closed the connection.
     #[error("the peer closed the connection")]
     Closed,

@@ -22,7 +22,7 @@ const CHECKSUM: usize = 4;
 
 /// Appends a frame to `out`. On error, `out` is unchanged.
 pub(super) fn encode<T: Serialize>(message: &T, checksummed: bool, out: &mut Vec<u8>) -> Result<(), TransportError> {
-    let body = postcard::to_stdvec(message).map_err(TransportError::Malformed)?;
+    let body = postcard::to_vec(message).map_err(|error| TransportError::Malformed(error.into()))?;
     let length = u32::try_from(body.len()).ok().filter(|_| body.len() <= LIMIT);
     let Some(length) = length else { return Err(TransportError::TooLarge { size: body.len(), limit: LIMIT }) };
     out.extend_from_slice(&length.to_be_bytes());
@@ -89,11 +89,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if self.checksummed && frame.get_u32() != crc32fast::hash(&frame) {
             return Err(TransportError::Damaged);
         }
-        match postcard::take_from_bytes(&frame) {
-            Ok((message, [])) => Ok(Some(message)),
-            Ok(_) => Err(TransportError::Malformed(postcard::Error::DeserializeBadEncoding)),
-            Err(error) => Err(TransportError::Malformed(error)),
-        }
+        postcard::from_bytes_exact(&frame).map(Some).map_err(|error| TransportError::Malformed(error.into()))
     }
 }
 

@@ -9,7 +9,7 @@ pub(crate) mod record;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, Lsn, Member, MemberName, Role, Timeline};
+use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, Member, MemberName, Role, Timeline};
 use dcs_core::{Acquisition, Moment, Renewal};
 use jiff::SignedDuration;
 
@@ -23,7 +23,6 @@ use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
 use crate::types::observation::{Monitor, Observation, PeerTarget, StandbyMonitor, Upstream};
 use crate::types::severity::Severity;
-use crate::types::wal::{ArchiveReport, MissingSegment};
 
 /// The clock skew up to which a switchover that the leader has started counts as due on this node too.
 const CLOCK_SKEW: SignedDuration = SignedDuration::from_secs(3);
@@ -35,37 +34,6 @@ pub struct Now {
     pub moment: Moment,
     /// Wall-clock time, for schedules and published times only.
     pub wall: jiff::Timestamp,
-}
-
-/// Everything that the driver has observed for one cycle.
-#[derive(Clone, Debug)]
-pub(crate) struct Input {
-    pub(crate) obs: Observation,
-    /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). Read only while the store has no cluster.
-    pub(crate) store_hosts: usize,
-    /// The file that shows that this node has been a member. Read only while the node has no data.
-    pub(crate) member_file: Option<std::path::PathBuf>,
-    /// The error of the last failed request to the store.
-    pub(crate) store_error: Option<String>,
-    /// Whether the promotion task, delayed by a slow election or `pre_promote`, waits for this cycle to confirm the promotion.
-    pub(crate) promotion_waits: bool,
-    /// Whether a planned stop is waiting for slow preparatory work while the server still serves clients.
-    pub(crate) stop_is_being_prepared: bool,
-    /// The candidate that a switchover wants to make synchronous. Set until the switchover's preparation ends.
-    pub(crate) switchover_candidate: Option<MemberName>,
-    /// Whether new settings are still being applied to the server.
-    pub(crate) settings_pending: bool,
-    /// The failover slots left on this standby from its time as a primary.
-    pub(crate) leftover_slots: Vec<String>,
-    /// The slots of this primary that PostgreSQL manages, if a configured logical slot seems to be absent.
-    pub(crate) failover_slots: Vec<String>,
-    /// The oldest WAL position on this node, if it has logical slots.
-    pub(crate) oldest_wal: Option<Lsn>,
-    /// The result of [`Chores::archive`]; see [`Postgres::tend_archive`](crate::ports::Postgres::tend_archive).
-    pub(crate) archive_report: Option<Option<ArchiveReport>>,
-    pub(crate) archive_is_busy: bool,
-    /// The result of [`Chores::wal_probe`].
-    pub(crate) missing_segment: Option<Option<MissingSegment>>,
 }
 
 /// Why a run was interrupted.
@@ -89,7 +57,6 @@ pub(crate) enum InterimUpstream {
 
 /// The state of one run.
 pub(crate) struct Cycle<'a> {
-    pub(super) input: &'a Input,
     pub(super) obs: &'a Observation,
     pub(super) cfg: &'a GlobalConfig,
     pub(super) now: Now,
@@ -115,7 +82,7 @@ pub(crate) struct Cycle<'a> {
 
 impl<'a> Cycle<'a> {
     pub(super) fn new(
-        input: &'a Input,
+        obs: &'a Observation,
         cfg: &'a GlobalConfig,
         state: &State,
         now: Now,
@@ -123,13 +90,12 @@ impl<'a> Cycle<'a> {
         view: Arc<ClusterView>,
     ) -> Self {
         Self {
-            input,
-            obs: &input.obs,
+            obs,
             cfg,
             now,
             answers,
             view,
-            promise: input.obs.promise.clone(),
+            promise: obs.promise.clone(),
             interim_upstream: None,
             state: state.clone(),
             commands: Vec::new(),

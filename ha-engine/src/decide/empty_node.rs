@@ -33,13 +33,8 @@ pub(super) struct EmptyNode<'a> {
 }
 
 /// Returns the reason why the node with `settings` waits, if its member key in `view` shows that it is stopped and has no data.
-pub fn wait_of(view: &ClusterView, settings: &crate::settings::EffectiveSettings) -> Option<Wait> {
-    wait_of_member(view, settings, None)
-}
-
-/// Like [`wait_of`], for a node whose `member_file` may show that it has been a member.
-#[doc(hidden)]
-pub fn wait_of_member(view: &ClusterView, settings: &crate::settings::EffectiveSettings, member_file: Option<&Path>) -> Option<Wait> {
+/// Its `member_file` may show that it has been a member.
+pub fn wait_of(view: &ClusterView, settings: &crate::settings::EffectiveSettings, member_file: Option<&Path>) -> Option<Wait> {
     view.member(&settings.name).filter(|member| is_stopped(member) && member.record.other.contains_key(EMPTY_DATA))?;
     let node = EmptyNode {
         name: &settings.name,

@@ -64,13 +64,8 @@ pub fn targets(view: &ClusterView) -> Vec<PeerTarget> {
     view.members.iter().filter_map(super::peers::target).collect()
 }
 
-/// Predicts the election that would follow if the leader of `view` failed now. `polled` has the members' current responses.
-pub fn forecast(view: &ClusterView, cfg: &GlobalConfig, scope: &str, polled: &[(MemberName, PeerAnswer)]) -> Forecast {
-    forecast_from(view, cfg, scope, &polled.iter().cloned().map(Into::into).collect::<Vec<_>>())
-}
-
-/// Like [`forecast`], with each member's standing.
-pub fn forecast_from(view: &ClusterView, cfg: &GlobalConfig, scope: &str, reports: &[PeerReport]) -> Forecast {
+/// Predicts the election that would follow if the leader of `view` failed now. `reports` has the members' current responses.
+pub fn forecast(view: &ClusterView, cfg: &GlobalConfig, scope: &str, reports: &[PeerReport]) -> Forecast {
     let is_standby = |name: &MemberName| view.leader_name() != Some(name);
     let mut election = Election::new(view, cfg, scope);
     let synchronous = election.electorate.is_some();
@@ -163,7 +158,7 @@ mod tests {
                 PeerStatus { in_recovery, position: Lsn(position), timeline, tags, watchdog_failed: false, scope: None, system_id: None };
             (member.name.clone(), if position == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) })
         };
-        let polled: Vec<_> = view.members.iter().zip([1, positions[0], positions[1]]).map(response).collect();
+        let polled: Vec<_> = view.members.iter().zip([1, positions[0], positions[1]]).map(response).map(Into::into).collect();
         let label = |(_, prospect)| match prospect {
             Prospect::Excluded { rule, .. } => rule.map_or("down", Rule::name).to_owned(),
             other => format!("{other:?}"),

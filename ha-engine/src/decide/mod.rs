@@ -1,7 +1,7 @@
 //! The HA decision rules. They are pure functions with no I/O, clock or randomness.
 //!
 //! `step` makes one decision. It returns either requests that the driver must serve first or the commands to execute. Between decisions
-//! the driver reports `events` and reads the state through `queries`. `compat` wraps `step` in the released interface, [`decide`].
+//! the driver reports `events` and reads the state through `queries`.
 //!
 //! `docs/development/architecture.md` lists the modules and their layers.
 //!
@@ -28,7 +28,6 @@
 //! After the last three, the cycle maintains slots and the archive and helps replicas reach consistency, unless it stops the server
 //! or starts a task other than a promotion. After the last two, it first checks for a scheduled restart.
 
-mod compat;
 mod cycle;
 pub(crate) mod divergence;
 pub(crate) mod election;
@@ -57,8 +56,6 @@ pub(crate) mod upstream;
 
 use dcs_core::model::Role;
 
-pub use self::compat::{action, decide, member, memory};
-pub(crate) use self::cycle::Input;
 pub use self::cycle::Now;
 use self::cycle::{Cycle, Interrupt, Outcome, record};
 pub(crate) use self::divergence::rewind::{Verdict, discarded_bytes, divergence_point, verdict};
@@ -70,20 +67,21 @@ use self::journal::{Record, Rule};
 use self::lifecycle::{bootstrap, busy, identity, recovery, starting};
 pub use self::operator::restart;
 pub(crate) use self::peers::target;
+pub use self::publication::COMPATIBLE_VERSION;
 use self::role::{archive, consistency, handover, leader, missing_wal, replay, replica, standby, unlocked};
 use self::state::action::{Answers, Ask, Command, Decision, Task};
 use self::state::memory::{Critical, Fetch, RewindState, State};
 use self::state::sync::SyncMemory;
 pub(crate) use self::upstream::{Follower, plan_without_upstream, reinitialize_source};
 use crate::settings::{GlobalConfig, SyncMode};
-pub use crate::types::observation;
-use crate::types::observation::{DataDir, Monitor, Postmaster, TaskKind};
+use crate::types::observation::{DataDir, Monitor, Observation, Postmaster, TaskKind};
 use crate::types::server::CallbackEvent;
+pub use crate::types::{observation, sync_names};
 
 /// Makes one HA decision, or returns the requests whose responses it needs first. It is deterministic.
-pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, answers: &Answers) -> Result<Decision, Vec<Ask>> {
-    if let Ok(view) = &input.obs.view {
-        let mut c = Cycle::new(input, cfg, state, now, answers, view.clone());
+pub(crate) fn step(obs: &Observation, cfg: &GlobalConfig, state: &State, now: Now, answers: &Answers) -> Result<Decision, Vec<Ask>> {
+    if let Ok(view) = &obs.view {
+        let mut c = Cycle::new(obs, cfg, state, now, answers, view.clone());
         match run(&mut c) {
             Ok(message) => return Ok(conclude(c, message)),
             Err(Interrupt::Ask(asks)) => return Err(asks),
@@ -91,7 +89,7 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
         }
     }
     // Without the store, the rules use the last known view.
-    let mut c = Cycle::new(input, cfg, state, now, answers, state.cluster.last_locked_view.clone().unwrap_or_default());
+    let mut c = Cycle::new(obs, cfg, state, now, answers, state.cluster.last_locked_view.clone().unwrap_or_default());
     c.state.cluster.store_reached_at = None;
     history::note_pause(&mut c);
     stray::note_manual_promotion(&mut c);

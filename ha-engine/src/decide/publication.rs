@@ -24,7 +24,7 @@ pub(crate) const EMPTY_DATA: &str = "empty_data";
 
 /// The inputs of the member key besides the server observation.
 #[derive(Clone, Debug)]
-pub struct Publication<'a> {
+pub(crate) struct Publication<'a> {
     /// The REST URL of this node.
     pub api_url: &'a str,
     /// The URL at which other nodes reach PostgreSQL.
@@ -150,7 +150,7 @@ pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: 
 }
 
 /// Returns a scheduled restart in the form that the member key publishes.
-pub fn published_schedule(restart: &ScheduledRestart) -> Map<String, Value> {
+pub(crate) fn published_schedule(restart: &ScheduledRestart) -> Map<String, Value> {
     let mut published = restart.filters.clone();
     published.insert("schedule".to_owned(), Value::from(restart.at.to_string()));
     let started = restart

@@ -173,7 +173,7 @@ impl Engine {
         let order = match kind {
             DemoteKind::Offline => Order { hook: StopHook::RunUntil(self.store_deadline()), ..Cause::LostStore.into() },
             DemoteKind::Immediate => Cause::Unfit.into(),
-            DemoteKind::ImmediateNoLock | DemoteKind::Graceful => Cause::LostLock.into(),
+            DemoteKind::ImmediateNoLock => Cause::LostLock.into(),
         };
         if !self.step_down(order).await.has_stopped() {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is");

@@ -304,14 +304,9 @@ impl EngineHandle {
         *self.commits_alone.borrow()
     }
 
-    /// Runs [`Postgres::diagnose`] against the members that were running in the last view.
-    pub async fn diagnose(&self, deadline: Deadline) -> Diagnosis {
-        let all: Vec<_> = self.last_view().unwrap_or_default().members.iter().map(|member| member.name.clone()).collect();
-        self.diagnose_towards(&all, deadline).await
-    }
-
-    /// Like `diagnose`, but logs in only to `members`. Each login briefly occupies one of that member's WAL senders.
-    pub async fn diagnose_towards(&self, members: &[MemberName], deadline: Deadline) -> Diagnosis {
+    /// Inspects this node, and tries the logins to those `members` that were running in the last view. Each login briefly
+    /// occupies one of that member's WAL senders.
+    pub async fn diagnose(&self, members: &[MemberName], deadline: Deadline) -> Diagnosis {
         let view = self.last_view().unwrap_or_default();
         let others =
             view.members.iter().filter(|member| member.name != self.me && members.contains(&member.name) && member.record.is_running());
@@ -376,13 +371,7 @@ impl EngineHandle {
         (local.role == Role::Primary && local.state == ServerState::Running).then_some(lease)
     }
 
-    /// Returns this node's response to a peer's state request (see [`Peers::poll`](crate::ports::Peers::poll)). The agent serves it as
-    /// `GET /patroni`.
-    pub async fn answer_peer(&self, deadline: Deadline) -> PeerAnswer {
-        self.report_to_peer(deadline).await.answer()
-    }
-
-    /// Like `answer_peer`, but returns the response for [`Peers::reports`](crate::ports::Peers::reports).
+    /// Returns this node's response to a peer's state request (see [`Peers::reports`](crate::ports::Peers::reports)).
     pub async fn report_to_peer(&self, deadline: Deadline) -> PeerReport {
         let report = self.postgres.report(Duration::ZERO, deadline).await;
         let snapshot = self.snapshot();
@@ -439,16 +428,6 @@ impl EngineHandle {
             return Err(FailsafeRefusal::Off);
         }
         Ok(snapshot.last_wal_lsn)
-    }
-
-    /// The former name of [`EngineHandle::acknowledge_failsafe`].
-    ///
-    /// # Errors
-    ///
-    /// This node rejects the request.
-    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-    pub fn give_word(&self, call: FailsafeCall) -> Result<Option<Lsn>, FailsafeRefusal> {
-        self.acknowledge_failsafe(call)
     }
 
     /// Whether failsafe mode is active: this node leads without the store, or has acknowledged a leader that does.

@@ -13,7 +13,7 @@ use super::{Engine, STORE_ELECTION_TIME};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Answers, Ask};
-use crate::decide::{self, Input, Now};
+use crate::decide::{self, Now};
 use crate::settings::{EffectiveSettings, Membership, ReplicaMethod, SyncMode};
 use crate::types::observation::{DataDir, Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
 
@@ -69,12 +69,12 @@ impl Engine {
             };
             return self.cycle_suspended(lock).await;
         }
-        let mut input = self.observe(view).await;
+        let mut obs = self.observe(view).await;
         for _ in 0..=MAX_ROUNDS {
             let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
-            input.store_error.clone_from(&self.store.error);
-            match decide::step(&input, &self.settings.global, &self.state, now, &responses) {
-                Ok(decision) => return self.act(decision, &input.obs).await,
+            obs.store_error.clone_from(&self.store.error);
+            match decide::step(&obs, &self.settings.global, &self.state, now, &responses) {
+                Ok(decision) => return self.act(decision, &obs).await,
                 Err(requests) => {
                     let is_failsafe_check = requests.iter().any(|ask| matches!(ask, Ask::Word(_)));
                     let before = self.state.lease();
@@ -256,7 +256,7 @@ impl Engine {
         self.publish_fencing();
     }
 
-    async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Input {
+    async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Observation {
         // Slots are not managed while the store is unreachable, unless failsafe mode lets the primary continue.
         let with_slots = view.is_ok() || self.settings.global.failsafe_mode;
         let mut deadline = self.within_lease(Deadline::after(OBSERVE_TIMEOUT));
@@ -315,7 +315,7 @@ impl Engine {
         let watchdog = self.guards.watchdog.observe().await;
         self.guards.watchdog_failed = !watchdog.usable;
         let settings = Arc::clone(&self.settings);
-        let obs = Observation {
+        Observation {
             me: self.me.clone(),
             scope: settings.scope.clone(),
             cycle_started: self.schedule.cycle_started,
@@ -341,9 +341,6 @@ impl Engine {
                 .create_replica_methods
                 .iter()
                 .any(|method| matches!(method, ReplicaMethod::Custom { no_leader: true, .. })),
-        };
-        Input {
-            obs,
             store_hosts,
             member_file,
             store_error: None,

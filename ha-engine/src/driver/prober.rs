@@ -14,7 +14,7 @@ use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::target;
 use crate::health::{Evidence, Health, Level, PERIOD, Stage};
-use crate::ports::Postgres;
+use crate::ports::{Postgres, ProbeRound};
 use crate::types::server::LocalState;
 
 /// Timeout for one round of probes.
@@ -74,7 +74,7 @@ async fn probe(
         let is_settled = state == ServerState::Running && role != Role::Promoted && snapshot.borrow().task.is_none();
         let is_routine = is_settled && verdicts.borrow().level == Level::Healthy;
         let deadline = Deadline::after(ROUND_TIMEOUT);
-        let probes = if is_routine { postgres.probe_routinely(deadline).await } else { postgres.probe(deadline).await };
+        let probes = postgres.probe(if is_routine { ProbeRound::Routine } else { ProbeRound::Full }, deadline).await;
         evidence.add(probes, role, clock.now());
         let verdict = evidence.verdict(&snapshot.borrow().settings.global.health());
         // Subscribers wait for a failure. Waking the loop for each healthy round would double the cost of an idle agent.

@@ -136,7 +136,10 @@ impl Engine {
                 }
                 Answer::Written(claimed.is_ok())
             }
-            Ask::PresetSynchronousNames(text) => Answer::NamesSet { done: postgres.preset_synchronous_names(text).await, sample: None },
+            Ask::PresetSynchronousNames(text) => {
+                postgres.preset_synchronous_names(text).await;
+                Answer::NamesSet { done: true, sample: None }
+            }
             Ask::UseConfiguredNames => self.set_names(None).await,
             Ask::SetSynchronousNames { text, .. } => self.set_names(Some(text)).await,
             Ask::ActivateWatchdog => Answer::WatchdogActivated(self.arm_watchdog().await),

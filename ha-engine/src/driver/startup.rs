@@ -32,6 +32,9 @@ impl Engine {
         if self.me == PLACEHOLDER {
             return Some(format!("the name '{PLACEHOLDER}' is reserved for strict synchronous mode: set another `name`"));
         }
+        if let Err(error) = self.read_cutover_marker_without_task().await {
+            return Some(error.to_string());
+        }
         self.load_store_marker().await;
         let mut pause = MIN_BACKOFF;
         let lease = self.guards.fence.left_by_former_agent();

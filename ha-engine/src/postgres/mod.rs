@@ -54,7 +54,7 @@ use self::client::connection::{SqlError, Target};
 pub use self::client::pipeline;
 use self::client::session::{SeparateConnection, Session, Work};
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::client::user_query as inquiry;
+pub use self::client::user_query;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::config::catalog;
 use self::config::files;
@@ -64,7 +64,7 @@ pub use self::datadir::markers::operation::bin_dir_in_use;
 use self::datadir::wal::Segments;
 use self::datadir::{control, data_dir, volumes};
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::monitor::inspect as survey;
+pub use self::monitor::inspect;
 use self::monitor::{own_timeline, probes, status};
 use self::process::callbacks::Callbacks;
 use self::process::postmaster::Process;
@@ -74,10 +74,8 @@ pub use self::process::processes::reap_inherited_children;
 pub use self::process::umask;
 use self::server::halt;
 use self::state::{Addresses, CachedState};
-use crate::ports::Postgres as _;
+use crate::ports::postgres::PostgresProcess as _;
 use crate::settings::{Credentials, EffectiveSettings, PostgresSettings};
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use crate::settings::{cluster_wide, shell_words as words, value};
 use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 
 /// Timeout for a short read-only program when the caller has no deadline.

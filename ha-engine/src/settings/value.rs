@@ -7,7 +7,7 @@ use serde_json::Value;
 /// Parses a boolean keyword, ignoring case. Returns `None` if `text` is not one.
 ///
 /// ```
-/// use ha_engine::postgres::value::bool_word;
+/// use ha_engine::settings::value::bool_word;
 ///
 /// assert_eq!(bool_word("Yes"), Some(true));
 /// assert_eq!(bool_word("0"), Some(false));
@@ -25,7 +25,7 @@ pub fn bool_word(text: &str) -> Option<bool> {
 /// to even, and values out of range saturate.
 ///
 /// ```
-/// use ha_engine::postgres::value::parse_int;
+/// use ha_engine::settings::value::parse_int;
 ///
 /// assert_eq!(parse_int("0x10", None), Some(16));
 /// assert_eq!(parse_int("128MB", Some("8kB")), Some(16384));
@@ -68,7 +68,7 @@ pub fn parse_real(text: &str, base_unit: Option<&str>) -> Option<f64> {
 /// types are returned unchanged.
 ///
 /// ```
-/// use ha_engine::postgres::value::human;
+/// use ha_engine::settings::value::human;
 ///
 /// assert_eq!(human("16384", "integer", Some("8kB")), "128MB");
 /// assert_eq!(human("2.5", "real", Some("ms")), "2500us");
@@ -124,7 +124,7 @@ pub struct NotAPort(pub String);
 /// Splits `host:port` at the last colon. Brackets around IPv6 addresses are removed, and several hosts remain one comma-separated string.
 ///
 /// ```
-/// use ha_engine::postgres::value::split_host_port;
+/// use ha_engine::settings::value::split_host_port;
 ///
 /// assert_eq!(split_host_port("[::1],10.0.0.1:5433", 5432), Ok(("::1,10.0.0.1".to_owned(), 5433)));
 /// assert_eq!(split_host_port("db", 5432), Ok(("db".to_owned(), 5432)));

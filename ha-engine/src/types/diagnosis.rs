@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// The result of [`Postgres::diagnose`](crate::ports::Postgres::diagnose).
+/// The result of [`PostgresConfig::diagnose`](crate::ports::postgres::PostgresConfig::diagnose).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diagnosis {

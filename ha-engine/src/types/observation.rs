@@ -10,11 +10,12 @@ use dcs_core::model::{ClusterView, Lsn, MemberName, PendingRestart, Role, Server
 
 use super::exclusion::Promise;
 use super::sync_sample::SyncSample;
+use super::wal::{ArchiveReport, MissingSegment};
 
 /// The parameters that need a restart to take effect, by name.
 pub type PendingRestarts = BTreeMap<String, PendingRestart>;
 
-/// The state of the node and the cluster, observed in one cycle.
+/// The state of the node and the cluster, observed in one cycle. It is the whole input of a decision.
 #[derive(Clone, Debug)]
 pub struct Observation {
     /// The name of this node.
@@ -53,6 +54,32 @@ pub struct Observation {
     pub use_slots: bool,
     /// Whether a configured replica method works without a source node.
     pub has_leaderless_method: bool,
+    /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). Read only while the store has no cluster.
+    pub store_hosts: usize,
+    /// The file that shows that this node has been a member. Read only while the node has no data.
+    pub member_file: Option<std::path::PathBuf>,
+    /// The error of the last failed request to the store.
+    pub store_error: Option<String>,
+    /// Whether the promotion task, delayed by a slow election or `pre_promote`, waits for this cycle to confirm the promotion.
+    pub promotion_waits: bool,
+    /// Whether a planned stop is waiting for slow preparatory work while the server still serves clients.
+    pub stop_is_being_prepared: bool,
+    /// The candidate that a switchover wants to make synchronous. Set until the switchover's preparation ends.
+    pub switchover_candidate: Option<MemberName>,
+    /// Whether new settings are still being applied to the server.
+    pub settings_pending: bool,
+    /// The failover slots left on this standby from its time as a primary.
+    pub leftover_slots: Vec<String>,
+    /// The slots of this primary that PostgreSQL manages, if a configured logical slot seems to be absent.
+    pub failover_slots: Vec<String>,
+    /// The oldest WAL position on this node, if it has logical slots.
+    pub oldest_wal: Option<Lsn>,
+    /// The result of the archive maintenance that an earlier cycle has started. It is reported once.
+    pub archive_report: Option<Option<ArchiveReport>>,
+    /// Whether that maintenance is still running.
+    pub archive_is_busy: bool,
+    /// The result of the search for missing WAL that an earlier cycle has started. It is reported once.
+    pub missing_segment: Option<Option<MissingSegment>>,
 }
 
 /// The watchdog at one moment.

@@ -113,8 +113,12 @@ impl Record {
 
     /// Whether a node that has applied the cutover `applied` must make no HA decision.
     pub(crate) fn suspends(&self, applied: u64) -> bool {
+        self.is_exchanging_data() || self.cutover_after(applied).is_some()
+    }
+
+    /// Whether an operation is between the shutdown of the old primary and the start of the new one.
+    pub(crate) fn is_exchanging_data(&self) -> bool {
         self.active().is_some_and(|operation| (Phase::Stopping..=Phase::Committed).contains(&operation.phase))
-            || self.cutover_after(applied).is_some()
     }
 
     /// Returns the cutover, if it is later than `applied`. A store that was restored from a snapshot can show an earlier one.
@@ -304,7 +308,7 @@ impl Progress {
     }
 }
 
-/// The rounds in which the standbys flush their buffers before clients are held. Quorate 0.1.2 ignores this, and drops it from the record.
+/// The rounds in which the standbys flush their buffers before clients are held.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct CatchUp {
     pub(crate) round: u32,
@@ -341,6 +345,15 @@ pub(crate) struct Digest {
     pub(crate) sha256: String,
 }
 
+/// What a node has recorded about the upgrades and restores that it took part in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CutoverMarker {
+    /// The last cutover that the data directory reflects.
+    pub applied: u64,
+    /// Whether the data directory is half exchanged, or predates a cutover.
+    pub forbids_start: bool,
+}
+
 /// A replacement of the cluster's data. It stays in the store, for members that return later.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Cutover {
@@ -355,6 +368,13 @@ pub(crate) struct Cutover {
 }
 
 impl Cutover {
+    /// Whether data of the restored system is on the restore's timeline or a later one. `switch_points` is the history of `timeline`.
+    pub(crate) fn is_continued_by(&self, timeline: u32, switch_points: Option<&[u64]>) -> bool {
+        // A promotion that never reached the archive may have used the same timeline ID.
+        let has_diverged = switch_points.zip(self.restores.last()).is_some_and(|(points, last)| !points.contains(&last.switch_lsn));
+        timeline >= self.data.timeline && !has_diverged
+    }
+
     /// Returns the first restore after the Unix time `ms`. That restore left the timeline that the cluster was on at `ms`.
     pub(crate) fn restore_after(&self, ms: i64) -> Option<Restored> {
         self.restores.iter().copied().find(|restored| ms < restored.at_ms)

@@ -7,7 +7,7 @@ use super::page_format::PageFormat;
 /// The field of the member key that names the [withheld settings](crate::ports::Postgres::withheld_settings).
 pub(crate) const WITHHELD_SETTINGS: &str = "withheld_settings";
 
-/// The result of [`Postgres::preflight`](crate::ports::Postgres::preflight).
+/// The result of [`PostgresConfig::preflight`](crate::ports::postgres::PostgresConfig::preflight).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Preflight {
@@ -45,12 +45,6 @@ pub enum RebuildKind {
     Upgrade,
     /// The system provides a different version of a collation than the recorded one.
     Collation,
-}
-
-impl Preflight {
-    pub(crate) fn unsupported() -> Self {
-        Self { unchecked: vec!["its configuration, because its PostgreSQL port has no preflight".to_owned()], ..Self::default() }
-    }
 }
 
 /// The effect of a fault.

@@ -35,6 +35,15 @@ pub enum StopMode {
     Immediate,
 }
 
+/// The extent of a round of health probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeRound {
+    /// Every probe and every progress counter.
+    Full,
+    /// For a healthy server on which the engine runs no task. The progress counters may keep their last values while every probe passes.
+    Routine,
+}
+
 /// The parameters of a shutdown.
 #[derive(Clone, Debug)]
 pub struct StopRequest {
@@ -48,22 +57,32 @@ pub struct StopRequest {
     pub timeout: Option<Duration>,
     /// Whether the stop is part of a restart, which skips `on_stop` and the states `stopping` and `stopped`.
     pub part_of_restart: bool,
+    /// Whether the fast shutdown of a primary first ends the sessions and flushes their commits, so that the end of the commits is known
+    /// before the shutdown checkpoint.
+    pub flush_commits: bool,
 }
 
 impl StopRequest {
     /// Returns an immediate shutdown without checkpoint or hook.
-    pub(crate) const fn immediate(timeout: Duration) -> Self {
-        Self { mode: StopMode::Immediate, checkpoint_first: false, hook: StopHook::Skip, timeout: Some(timeout), part_of_restart: false }
+    pub const fn immediate(timeout: Duration) -> Self {
+        Self {
+            mode: StopMode::Immediate,
+            checkpoint_first: false,
+            hook: StopHook::Skip,
+            timeout: Some(timeout),
+            part_of_restart: false,
+            flush_commits: false,
+        }
     }
 
     /// Returns a fast shutdown after `before_stop`.
-    pub(crate) const fn fast(timeout: Option<Duration>) -> Self {
+    pub const fn fast(timeout: Option<Duration>) -> Self {
         Self { checkpoint_first: false, ..Self::graceful(timeout) }
     }
 
     /// Returns a fast shutdown after a checkpoint and `before_stop`.
-    pub(crate) const fn graceful(timeout: Option<Duration>) -> Self {
-        Self { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout, part_of_restart: false }
+    pub const fn graceful(timeout: Option<Duration>) -> Self {
+        Self { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout, part_of_restart: false, flush_commits: false }
     }
 }
 

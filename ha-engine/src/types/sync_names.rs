@@ -271,7 +271,7 @@ fn quote_if_needed(name: &str) -> String {
     let plain = characters.next().is_some_and(|first| first.is_ascii_alphabetic() || first == '_')
         && characters.all(|character| character.is_ascii_alphanumeric() || character == '_' || character == '$')
         && !["first", "any"].iter().any(|word| name.eq_ignore_ascii_case(word));
-    if plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+    if plain { name.to_owned() } else { postgres_protocol::escape::escape_identifier(name) }
 }
 
 fn list(names: &Names) -> String {

@@ -34,7 +34,7 @@ pub struct ArchiveProgress {
     pub handed_over: bool,
 }
 
-/// The input of [`Postgres::tend_archive`](crate::ports::Postgres::tend_archive).
+/// The input of [`PostgresArchive::tend_archive`](crate::ports::postgres::PostgresArchive::tend_archive).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ArchiveWork {

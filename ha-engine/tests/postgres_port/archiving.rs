@@ -1,6 +1,7 @@
 //! A crashed primary archives its remaining WAL before crash recovery.
 
-use ha_engine::ports::{Postgres, StopMode};
+use ha_engine::ports::StopMode;
+use ha_engine::ports::postgres::*;
 use ha_engine::{Cancel, CancelSource};
 
 use crate::lab::{Lab, Node, eventually, stop_request};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use ha_engine::Cancel;
-use ha_engine::ports::{Postgres, PromoteOutcome};
+use ha_engine::ports::PromoteOutcome;
+use ha_engine::ports::postgres::*;
 use tokio_postgres::Client;
 
 use crate::lab::{Lab, Node, eventually, soon};

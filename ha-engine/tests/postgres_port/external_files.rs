@@ -9,7 +9,8 @@ use dcs_core::Deadline;
 use dcs_core::model::Timeline;
 use ha_engine::Cancel;
 use ha_engine::decide::slots::SlotPlan;
-use ha_engine::ports::{CloneSource, Postgres, RewindOutcome, StartOutcome, StopMode};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{CloneSource, RewindOutcome, StartOutcome, StopMode};
 use ha_engine::settings::ReplicaMethod;
 use serde_json::json;
 
@@ -125,7 +126,8 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
         methods: standby.settings.postgresql.create_replica_methods.clone(),
         fast_checkpoint: true,
     };
-    let refused = Postgres::clone_from(&*standby.postgres, &source, &Cancel::never()).await.expect_err("the foreign file blocks the clone");
+    let refused =
+        PostgresData::clone_from(&*standby.postgres, &source, &Cancel::never()).await.expect_err("the foreign file blocks the clone");
     assert!(refused.to_string().contains("space-volume/notes"), "{refused}");
     fs::remove_file(space.join("notes")).expect("the foreign file was kept");
     check(&standby, "nothing was deleted").await;
@@ -203,7 +205,7 @@ async fn before_every_stop(lab: Lab) {
     settings.postgresql.before_stop = Some(shell(&script));
     let node = lab.node_with(settings);
     node.bootstrap().await;
-    assert_eq!(node.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(node.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(fs::read_to_string(&calls).expect("the hook has run"), "ready\n");
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
     assert_eq!(fs::read_to_string(&calls).expect("the hook has run"), "ready\nready\n");
@@ -215,7 +217,7 @@ async fn before_every_stop(lab: Lab) {
 async fn leftover_recovery_signal(lab: Lab) {
     let primary = lab.primary("pg1").await;
     fs::write(primary.data_dir().join("recovery.signal"), "").expect("a file");
-    assert_eq!(primary.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(primary.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(primary.primary_timeline().await, Timeline(1));
 }
 

@@ -13,7 +13,8 @@ use dcs_core::model::{MemberName, Role, Tags, Timeline};
 use dcs_core::{BootClock, Deadline};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::{Monitor, ServerObservation, StandbyMonitor, Upstream};
-use ha_engine::ports::{CloneSource, FollowPlan, Postgres, StartOutcome, StopHook, StopMode, StopRequest};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{CloneSource, FollowPlan, StartOutcome, StopHook, StopMode, StopRequest};
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{
     Authentication, BootstrapMethod, BootstrapSettings, CommandLine, Credentials, EffectiveSettings, GlobalConfig, LeaseGuardMode,
@@ -219,7 +220,7 @@ pub(crate) fn shell(script: &str) -> CommandLine {
 
 /// Returns a stop request without a preceding checkpoint or a timeout.
 pub(crate) fn stop_request(mode: StopMode) -> StopRequest {
-    StopRequest { mode, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false }
+    StopRequest { mode, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false, flush_commits: false }
 }
 
 /// Returns a deadline that only a hanging test misses.

@@ -3,7 +3,8 @@
 use dcs_core::model::{Role, ServerState, Timeline};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::{DataDir, Monitor, Postmaster};
-use ha_engine::ports::{Postgres, PromoteOutcome, RewindOutcome, StopMode, StopOutcome};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{PromoteOutcome, RewindOutcome, StopMode, StopOutcome};
 
 use crate::lab::{Lab, WAIT_TIMEOUT, soon, stop_request};
 
@@ -33,7 +34,7 @@ async fn full_lifecycle(lab: Lab) {
 
     // No other node receives what the former primary writes now.
     std::fs::remove_file(first.data_dir().join("standby.signal")).ok();
-    first.postgres.start_as_primary(None, &Cancel::never()).await;
+    first.postgres.start(Role::Primary, None, &Cancel::never()).await;
     first.query("INSERT INTO t VALUES (2)").await;
     second.query("INSERT INTO t VALUES (3)").await;
     assert!(matches!(first.postgres.stop(stop_request(StopMode::Fast), None).await, StopOutcome::Stopped(Some(_))));

@@ -4,7 +4,8 @@ use dcs_core::model::{Lsn, Role};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::{Monitor, SlotObservation};
 use ha_engine::decide::slots::{LeaderLook, LogicalSlot, LogicalWork};
-use ha_engine::ports::{FollowPlan, Postgres as _, PromoteOutcome, StartOutcome, StopMode};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{FollowPlan, PromoteOutcome, StartOutcome, StopMode};
 
 use crate::lab::{Lab, Node, eventually, soon, stop_request};
 

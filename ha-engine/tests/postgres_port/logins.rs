@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use ha_engine::ports::Postgres;
+use ha_engine::ports::postgres::*;
 use ha_engine::settings::{Credentials, Secret};
 
 use crate::lab::{Lab, Node, eventually, soon};
@@ -89,7 +89,7 @@ async fn unusual_tls_and_scram_settings(lab: Lab) {
 }
 
 async fn tls_and_plaintext_failure(lab: Lab) {
-    use ha_engine::postgres::inquiry::{Inquiry, Login};
+    use ha_engine::postgres::user_query::{Inquiry, Login};
 
     let mut settings = lab.settings("pg1");
     openssl(&lab, "req -x509 -newkey rsa:2048 -nodes -subj /CN=db -keyout server.key -out server.crt");

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use dcs_core::model::Role;
 use ha_engine::Cancel;
-use ha_engine::ports::{Fault, Postgres, StartOutcome, StopMode};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{Fault, StartOutcome, StopMode};
 use ha_engine::settings::{EffectiveSettings, PostgresSettings};
 
 use crate::lab::{Lab, Node, shell, soon, stop_request};

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use dcs_core::model::{Role, ServerState};
 use ha_engine::decide::observation::DataDir;
-use ha_engine::ports::{CloneSource, Postgres, StartOutcome, StopMode, StopOutcome};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{CloneSource, StartOutcome, StopMode, StopOutcome};
 use ha_engine::settings::{BootstrapMethod, BootstrapSettings, BootstrapUser, Credentials, ReplicaMethod};
 use ha_engine::{Cancel, CancelSource};
 use serde_json::{Value, json};
@@ -266,7 +267,7 @@ async fn restart_of_fresh_clone(lab: Lab) {
     copy.clone_from(&primary).await;
     let next = lab.node_with(copy.settings.clone());
     next.postgres.adopt(soon()).await;
-    assert_eq!(next.postgres.restart(WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(next.postgres.restart(true, WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
     next.standby_monitor().await;
     assert_eq!(next.postgres.local().role, Role::Replica);
     assert!(!copy.data_dir().with_extension("unfinished").exists(), "a clone that was started is complete");

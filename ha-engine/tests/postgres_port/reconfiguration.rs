@@ -6,7 +6,8 @@ use std::time::Duration;
 use dcs_core::BootClock;
 use dcs_core::model::{PendingRestart, Role, ServerState};
 use ha_engine::Cancel;
-use ha_engine::ports::{CallbackEvent, Postgres, PromoteOutcome, StartOutcome, StopMode};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{CallbackEvent, PromoteOutcome, StartOutcome, StopMode};
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{Credentials, EffectiveSettings};
 
@@ -44,7 +45,7 @@ async fn parameter_changes(lab: Lab) {
     node.postgres.apply_settings(std::sync::Arc::new(node.settings.clone()), true).await;
     let pending = node.postgres.local().pending_restart;
     assert_eq!(pending.keys().collect::<Vec<_>>(), ["max_files_per_process"]);
-    assert_eq!(node.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(node.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert!(node.postgres.local().pending_restart.is_empty());
     assert_eq!(node.query("SHOW max_files_per_process").await, "900");
 }
@@ -64,7 +65,7 @@ async fn port_change(lab: Lab) {
     assert_eq!(local.pending_restart.keys().collect::<Vec<_>>(), ["port"]);
     assert_eq!(local.conn_url, format!("postgres://127.0.0.1:{old}/postgres"), "the server still listens on the old port");
     node.primary_timeline().await;
-    assert_eq!(node.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(node.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(node.postgres.local().conn_url, format!("postgres://localhost:{new}/postgres"));
     node.primary_timeline().await;
 }
@@ -154,7 +155,7 @@ async fn callback_sequence(lab: Lab) {
     assert_eq!(recorded(&logs[0], 3).await[2], "on_role_change replica batman");
     first.eventually_catches_up_with(&second).await;
 
-    assert_eq!(first.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(first.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(recorded(&logs[0], 4).await[3], "on_restart replica batman");
     assert_eq!(first.postgres.follow(&first.follow_plan(&second), true, None, &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(recorded(&logs[0], 5).await[4], "on_reload replica batman");

@@ -6,12 +6,13 @@ use std::time::Duration;
 use dcs_core::BootClock;
 use dcs_core::model::{Lsn, Role, Timeline};
 use ha_engine::Cancel;
-use ha_engine::decide::action::Severity;
 use ha_engine::decide::observation::Monitor;
 use ha_engine::decide::slots::{SlotDrop, SlotPlan};
+use ha_engine::ports::Severity;
+use ha_engine::ports::postgres::*;
 use ha_engine::ports::{
-    CloneSource, FollowPlan, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome,
-    StopRequest, TimelineCollision,
+    CloneSource, FollowPlan, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest,
+    TimelineCollision,
 };
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{Credentials, ReplicaMethod};
@@ -231,7 +232,7 @@ async fn timeline_id_in_use(lab: Lab) {
     let third = lab.standby("pg3", &first).await;
     // If no promotion follows, the skipped timelines do not prevent a restart.
     third.postgres.skip_timelines(Timeline(4), soon()).await;
-    assert_eq!(third.postgres.restart(WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(third.postgres.restart(true, WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
     third.eventually_catches_up_with(&first).await;
     promote_after_stop(&first, &second).await;
     second.query("CREATE TABLE only_here ()").await;
@@ -247,7 +248,7 @@ async fn timeline_id_in_use(lab: Lab) {
     for node in [&first, &second] {
         node.follow(&third).await;
         node.eventually_has("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'", "afterwards").await;
-        assert_eq!(node.postgres.restart(WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
+        assert_eq!(node.postgres.restart(true, WAIT_TIMEOUT, &Cancel::never()).await, StartOutcome::Running);
         node.eventually_streams().await;
     }
 }
@@ -530,13 +531,13 @@ async fn standby_restarts(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = lab.standby("pg2", &primary).await;
     let pid = standby.pid();
-    assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(standby.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_ne!(standby.pid(), pid);
     assert_eq!(standby.postgres.local().role, Role::Replica);
     standby.eventually_streams().await;
     // The server stays a standby even if crash recovery or a rewind has removed its signal file.
     std::fs::remove_file(standby.data_dir().join("standby.signal")).expect("the signal file exists");
-    assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(standby.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     standby.eventually_streams().await;
     // A read-only start: recovery from local WAL without an upstream, and later a promotion.
     standby.postgres.stop(stop_request(StopMode::Fast), None).await;
@@ -554,7 +555,7 @@ async fn promotion_before_restart(lab: Lab) {
     let standby = lab.standby("pg2", &primary).await;
     assert_eq!(standby.query("SELECT pg_promote()").await, "t");
 
-    assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Failed);
+    assert_eq!(standby.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Failed);
 
     assert!(!standby.data_dir().join("postmaster.pid").exists());
     assert_eq!(standby.postgres.local().role, Role::Demoted);
@@ -571,7 +572,7 @@ async fn lowered_max_connections(lab: Lab) {
         .await;
     let pending = standby.postgres.local().pending_restart;
     assert_eq!(pending.keys().collect::<Vec<_>>(), ["max_connections"]);
-    assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(standby.postgres.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(standby.query("SHOW max_connections").await, "40");
     let pending = standby.postgres.local().pending_restart;
     let change = pending.get("max_connections").expect("the restart is still pending");

@@ -9,7 +9,8 @@ use dcs_core::BootClock;
 use dcs_core::model::{Role, ServerState};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::{DataDir, Monitor, Postmaster};
-use ha_engine::ports::{Postgres, RecoveryDiff, StartOutcome, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{RecoveryDiff, StartOutcome, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 use ha_engine::postgres::LocalPostgres;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -168,7 +169,7 @@ async fn stop_of_hung_server(lab: Lab) {
     let request = StopRequest { timeout: Some(Duration::from_secs(1)), ..stop_request(StopMode::Fast) };
     assert_eq!(node.postgres.stop(request, None).await, StopOutcome::Stopped(None));
     assert_eq!(node.observe().await.postmaster, Postmaster::None);
-    assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
 }
 
 /// Covers the part of P12-1 that the `Postgres` port implements.
@@ -191,7 +192,7 @@ async fn postmaster_crash(lab: Lab) {
         took.push(ended.await.expect("no panic") - killed);
         // A zombie that init has not reaped yet counts as dead.
         assert_eq!(node.observe().await.postmaster, Postmaster::None);
-        assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
+        assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
     }
     assert_eq!(node.primary_timeline().await, dcs_core::model::Timeline(1));
 }
@@ -225,7 +226,7 @@ async fn adoption(lab: Lab) {
     assert_eq!(other.follow(&plan, true, None, &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(other.local().role, Role::StandbyLeader);
     assert_eq!(other.recovery_diff(&plan, soon()).await, RecoveryDiff::None);
-    assert_eq!(other.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(other.restart(true, Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert!(standby.pid() != pid && standby.file("postgresql.conf").contains("primary_conninfo"), "a restart keeps its upstream");
     standby.eventually_streams().await;
 }
@@ -253,7 +254,7 @@ async fn stale_pid_file(lab: Lab) {
     let text = format!("{}\n{}\n1600000000\n{}\n\n127.0.0.1\n", unrelated.id(), node.data_dir().display(), node.port);
     std::fs::write(node.data_dir().join("postmaster.pid"), text).expect("a pid file");
     assert_eq!(node.observe().await.postmaster, Postmaster::None);
-    let outcome = node.postgres.start_as_primary(None, &Cancel::never()).await;
+    let outcome = node.postgres.start(Role::Primary, None, &Cancel::never()).await;
     let alive = unrelated.try_wait().expect("our child").is_none();
     unrelated.kill().and_then(|()| unrelated.wait().map(drop)).expect("our child");
     assert_eq!(outcome, StartOutcome::Running);
@@ -264,10 +265,10 @@ async fn failing_starts(lab: Lab) {
     let mut node = lab.primary("pg1").await;
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
     let listener = std::net::TcpListener::bind(("127.0.0.1", node.port)).expect("the port is free now");
-    assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Failed);
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Failed);
     assert_eq!(node.postgres.local().state, ServerState::StartFailed);
     drop(listener);
-    assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
     // A server that survived a stop and still responds counts as running again.
     node.postgres.set_state(ServerState::StopFailed);
     assert!(node.postgres.report(Duration::ZERO, soon()).await.server.is_some(), "other members must see the primary");
@@ -281,7 +282,7 @@ async fn failing_starts(lab: Lab) {
     .await;
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
     std::fs::write(lab.path().join("file"), "").expect("a file");
-    assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Failed);
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Failed);
 }
 
 /// Must hold: P4-3, R3-4

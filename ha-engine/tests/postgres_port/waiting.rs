@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::BootClock;
+use dcs_core::model::Role;
 use dcs_core::model::{Lsn, ServerState};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::{Monitor, Upstream};
-use ha_engine::ports::{FollowPlan, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopMode};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{FollowPlan, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopMode};
 use ha_engine::postgres::LocalPostgres;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -119,7 +121,7 @@ async fn restarted_upstream(lab: Lab) {
     };
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
     eventually("the startup process sleeps after a failed attempt", sleeps).await;
-    assert_eq!(primary.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(primary.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(sleeps().await, Ok(()), "the standby has not noticed that its upstream is back");
     assert!(!standby.standby_monitor().await.is_streaming());
 

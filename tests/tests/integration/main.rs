@@ -2,7 +2,5 @@
 
 mod harness;
 mod programs;
-mod released_paths;
-mod released_peers;
 mod singleton;
 mod tls_mismatch;

@@ -25,6 +25,7 @@ mod pause;
 mod raft;
 mod reinit;
 mod rejoin;
+mod releases;
 mod replication;
 mod restart;
 mod rollback;

@@ -1,10 +1,7 @@
-//! Upgrades from earlier releases. `make test-compat` builds those releases, and `make test` uses Raft directories that they wrote.
-//!
-//! To add a release, list it here and in `scripts/test-compat`. A run with `QUORATE_TEST_RECORD=1` then records its Raft directory.
+//! Upgrades of the agent: the Raft directory of every release, and a running cluster of the last one.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -12,36 +9,12 @@ use serde_json::json;
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::sandbox::Sandbox;
 use tests::stores::{Raft, Server, Store};
-use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip, yaml};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, yaml};
 
+use crate::releases::{self, Release};
 use crate::sync::eventually_synchronous;
 
-/// The directory of `raft-COMMIT.tar.gz`, the output of [`write_directory`] with each release. Never regenerate these files.
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
-
-const FIRST: &str = "df3a144";
-/// The release that added `check`, `upgrade-agent` and `quorate.store`.
-const SECOND: &str = "04f14ec";
-/// The release that added `init`, the `operation` key and the cutover marker.
-pub(crate) const THIRD: &str = "cd500ab";
-/// The release that added backups and format 2 of the directory of `init`.
-pub(crate) const FOURTH: &str = "92eb7f6d";
-const RELEASES: [&str; 4] = [FIRST, SECOND, THIRD, FOURTH];
-
 const KEYS: usize = 150;
-
-pub(crate) fn released_agent(release: &str) -> Option<PathBuf> {
-    let directory = std::env::var_os("QUORATE_TEST_RELEASED");
-    let agent = directory.map(|directory| Path::new(&directory).join(format!("quorate-{release}"))).filter(|agent| agent.exists());
-    if agent.is_none() {
-        skip::report(&format!("the agent of release {release}, which `make test-compat` builds"));
-    }
-    agent
-}
-
-fn fixture(release: &str) -> PathBuf {
-    Path::new(FIXTURES).join(format!("raft-{release}.tar.gz"))
-}
 
 fn key(number: usize) -> String {
     format!("/service/demo/{number:03}")
@@ -103,66 +76,37 @@ async fn verify_directory(sandbox: &Sandbox) -> Result<()> {
     Ok(())
 }
 
-fn tar(action: &str, archive: &Path, sandbox: &Sandbox) -> Result<()> {
-    let status =
-        Command::new("tar").args([action, "--gzip", "--file"]).arg(archive).arg("-C").arg(sandbox.directory()).arg("raft").status()?;
-    ensure!(status.success(), "tar {action} failed");
-    Ok(())
-}
-
 #[scenario(ci, no_cluster)]
 async fn raft_fixture_of_each_release_keeps_all_keys() -> Result<()> {
-    for release in RELEASES {
+    for release in releases::ALL {
         let sandbox = Sandbox::create()?;
-        tar("--extract", &fixture(release), &sandbox)?;
-        for file in fs::read_dir(sandbox.make("raft")?)? {
-            sandbox.account().own(&file?.path())?;
-        }
+        releases::extract(release, "raft", sandbox.directory())?;
         verify_directory(&sandbox).await.context(release)?;
     }
     Ok(())
 }
 
-/// Tests that run the released agents.
+/// Tests that run the agent of the last release.
 mod released {
     use super::*;
 
-    /// With `QUORATE_TEST_RECORD` set, also archives the directory of a release that has no fixture.
+    const VERSION: &str = "0.1.3";
+
     #[scenario(extended, no_cluster)]
-    async fn raft_directory_of_each_release_keeps_all_keys() -> Result<()> {
-        for release in RELEASES {
-            let Some(released) = released_agent(release) else { continue };
-            let sandbox = Sandbox::create()?;
-            write_directory(&sandbox, &released).await.context(release)?;
-            if std::env::var_os("QUORATE_TEST_RECORD").is_some() && !fixture(release).exists() {
-                tar("--create", &fixture(release), &sandbox)?;
-            }
-            verify_directory(&sandbox).await.context(release)?;
-        }
-        Ok(())
+    async fn raft_directory_keeps_all_keys() -> Result<()> {
+        let Some(release) = Release::built() else { return Ok(()) };
+        let sandbox = Sandbox::create()?;
+        write_directory(&sandbox, &release.agent).await?;
+        release.record("raft", sandbox.directory(), &["raft"])?;
+        verify_directory(&sandbox).await
     }
 
     #[scenario(extended)]
-    async fn rolling_upgrade_from_each_release_loses_no_write() -> Result<()> {
-        for release in RELEASES {
-            upgrade_by_restarts(release).await.context(release)?;
-        }
-        Ok(())
-    }
-
-    #[scenario(extended)]
-    async fn upgrade_agent_replaces_release_without_restarting_postgresql() -> Result<()> {
-        for (release, version) in [(SECOND, "0.1.0"), (THIRD, "0.1.1"), (FOURTH, "0.1.2")] {
-            upgrade_in_place(release, version).await.context(release)?;
-        }
-        Ok(())
-    }
-
-    async fn upgrade_in_place(release: &str, version: &str) -> Result<()> {
-        let Some(released) = released_agent(release) else { return Ok(()) };
+    async fn upgrade_agent_replaces_release_and_returns_to_it_without_restarting_postgresql() -> Result<()> {
+        let Some(release) = Release::built() else { return Ok(()) };
         let package = Sandbox::create()?;
         let installed = package.directory().join("quorate");
-        fs::copy(released, &installed)?;
+        fs::copy(&release.agent, &installed)?;
         let builder = Cluster::builder().store(StoreKind::Raft).long_ttl().bootstrapped().daemon(&installed);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         // The switchover makes the released agent record a second timeline in `/history` and `quorate.store`.
@@ -179,29 +123,33 @@ mod released {
             anyhow::Ok(values)
         };
         let stored = poll::until("the release has written its keys", WAIT_TIMEOUT, keys).await?;
-        let (running, guards) = (processes(), leader.guards());
-        ensure!(!guards.is_empty() && leader.status().await?["quorate"]["version"] == version);
+        let running = processes();
+        ensure!(leader.status().await?["quorate"]["version"] == VERSION);
 
-        fs::remove_file(&installed)?;
-        fs::copy(Agent::Quorate.daemon()?, &installed)?;
-        let rows = cluster.history()?.count();
-        cluster.ctl(&["upgrade-agent", &cluster.scope, "--force"]).await?.success()?;
+        for (program, version) in [(Agent::Quorate.daemon()?, env!("CARGO_PKG_VERSION")), (release.agent, VERSION)] {
+            let guards = leader.guards();
+            ensure!(!guards.is_empty());
+            fs::remove_file(&installed)?;
+            fs::copy(program, &installed)?;
+            let rows = cluster.history()?.count();
+            cluster.ctl(&["upgrade-agent", &cluster.scope, "--force"]).await?.success()?;
 
-        ensure!(cluster.history()?.count() > rows, "no client wrote during the upgrade");
-        for node in cluster.nodes() {
-            let status = node.status().await?;
-            ensure!(status["quorate"]["version"] == env!("CARGO_PKG_VERSION"), "{status}");
-            ensure!(node.data_dir.join("quorate.store").exists() && !node.read_log().contains("cannot read `quorate.store`"));
+            ensure!(cluster.history()?.count() > rows, "no client wrote during the change to {version}");
+            for node in cluster.nodes() {
+                let status = node.status().await?;
+                ensure!(status["quorate"]["version"] == version, "{status}");
+                ensure!(node.data_dir.join("quorate.store").exists() && !node.read_log().contains("cannot read `quorate.store`"));
+            }
+            poll::until("a new lease guard has replaced the former agent's", WAIT_TIMEOUT, async || {
+                let now = leader.guards();
+                ensure!(matches!(now[..], [guard] if !guards.contains(&guard)), "{now:?}");
+                Ok(())
+            })
+            .await?;
+            cluster.eventually_all_vote().await?;
+            ensure!(processes() == running, "an agent or a postmaster was restarted for {version}");
+            ensure!(keys().await? == stored, "the keys changed from {stored:?}");
         }
-        poll::until("a new lease guard has replaced the release's", WAIT_TIMEOUT, async || {
-            let now = leader.guards();
-            ensure!(matches!(now[..], [guard] if !guards.contains(&guard)), "{now:?}");
-            Ok(())
-        })
-        .await?;
-        cluster.eventually_all_vote().await?;
-        ensure!(processes() == running, "an agent or a postmaster was restarted");
-        ensure!(keys().await? == stored, "the keys changed from {stored:?}");
         ensure!(switch_over(&cluster, leader).await?.timeline().await? == 3, "the upgrade caused a promotion");
         cluster.finish(Loss::None).await
     }
@@ -213,9 +161,10 @@ mod released {
         cluster.eventually_leader_other_than(old).await
     }
 
-    async fn upgrade_by_restarts(release: &str) -> Result<()> {
-        let Some(released) = released_agent(release) else { return Ok(()) };
-        let builder = Cluster::builder().store(StoreKind::Raft).long_ttl().bootstrapped().daemon(&released);
+    #[scenario(extended)]
+    async fn rolling_upgrade_loses_no_write() -> Result<()> {
+        let Some(release) = Release::built() else { return Ok(()) };
+        let builder = Cluster::builder().store(StoreKind::Raft).long_ttl().bootstrapped().daemon(&release.agent);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         let identity =
             async || anyhow::Ok((cluster.store.raft()?.status(0).await?.cluster, cluster.store.get(&cluster.key("config")).await?));
@@ -223,8 +172,7 @@ mod released {
 
         let old = cluster.leader().await?;
         let report = cluster.run_with_input(&cluster.control_tool_of(Agent::Quorate)?, &old.file(), &["check"], &[]).await?;
-        let without_probes = if release == FIRST { 3 } else { 0 };
-        ensure!(!report.stdout.is_empty() && report.stdout.matches("member.unchecked").count() == without_probes, "{report:?}");
+        ensure!(!report.stdout.is_empty() && !report.stdout.contains("member.unchecked"), "{report:?}");
         let postmaster = old.postmaster();
         for replica in cluster.others(old) {
             upgrade(&cluster, replica).await?;

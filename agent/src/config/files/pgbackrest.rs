@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::{error, path_in, resolve_relative_to};
 use crate::config::error::KeyError;
 use crate::config::tree::{Mapping, Place, Source};
+use crate::format::ini::{self, Line};
 
 /// The sections that describe a repository.
 pub(super) const REPOSITORIES: [&str; 2] = ["quorate.backup", "quorate.recovery.source"];
@@ -30,15 +31,15 @@ fn parse(text: &str) -> Result<Vec<FileOption>, usize> {
     let mut options: Vec<FileOption> = Vec::new();
     let mut positions = std::collections::HashMap::new();
     let mut section = None;
-    for (number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
-        if line.is_empty() || line.starts_with(['#', ';']) {
-            continue;
-        }
-        if let Some(name) = line.strip_prefix('[') {
-            section = Some(name.strip_suffix(']').filter(|name| !name.is_empty()).ok_or(number)?);
-            continue;
-        }
-        let (name, value) = line.split_once('=').map(|(name, value)| (name.trim(), value.trim())).ok_or(number)?;
+    for (number, line) in ini::parse(text) {
+        let (name, value) = match line {
+            Line::Section("") | Line::Other(_) => return Err(number),
+            Line::Section(name) => {
+                section = Some(name);
+                continue;
+            }
+            Line::Setting(name, value) => (name, value),
+        };
         let section = section.filter(|_| !name.is_empty()).ok_or(number)?;
         if has_quotes_or_comment(name, value) {
             return Err(number);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use ha_engine::postgres::survey::{self, Survey};
+use ha_engine::postgres::inspect::{self, Survey};
 use ha_engine::settings::values;
 use serde_json::{Map, Value, json};
 
@@ -86,7 +86,7 @@ impl RunningServer {
                 .ok_or_else(|| format!("no password supplied for user `{user}`\n\nhint: set PGPASSWORD, or include it in --dsn"))?;
             connection.insert("password".to_owned(), password);
         }
-        let survey = survey::survey(&connection, Deadline::after(QUERY_TIMEOUT)).await.map_err(|error| error.to_string())?;
+        let survey = inspect::survey(&connection, Deadline::after(QUERY_TIMEOUT)).await.map_err(|error| error.to_string())?;
         let parameter = |name: &str| survey.parameters.get(name).map(String::as_str).unwrap_or_default();
         let data_dir = Path::new(parameter("data_directory"));
         let bin_dir = bin_dir(data_dir)?;
@@ -116,7 +116,7 @@ fn connection(
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<BTreeMap<String, String>, String> {
     let mut connection = match dsn {
-        Some(dsn) => survey::connection_keywords(dsn).ok_or("Failed to parse DSN string")?,
+        Some(dsn) => inspect::connection_keywords(dsn).ok_or("Failed to parse DSN string")?,
         None => BTreeMap::new(),
     };
     let tree = Value::Object(environment.tree().to_map());
@@ -196,7 +196,7 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
     }
     let superuser: Map<String, Value> = CREDENTIALS
         .iter()
-        .filter(|(keyword, ..)| survey::is_known_to(keyword, server.survey.version))
+        .filter(|(keyword, ..)| inspect::is_known_to(keyword, server.survey.version))
         .filter_map(|(keyword, key, _)| Some(((*key).to_owned(), server.connection.get(*keyword)?.as_str().into())))
         .collect();
     postgresql["authentication"] = json!({"superuser": superuser, "replication": {"username": PLACEHOLDER, "password": PLACEHOLDER}});

@@ -1,10 +1,10 @@
 //! Parses configured addresses: `host:port`, lists of hosts, and IPv6.
 
-use ha_engine::postgres::value;
+use ha_engine::settings::value;
 
 /// An address has a missing or invalid port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotAnAddress {
+pub(crate) enum NotAnAddress {
     /// There is no port and no default.
     #[error("it has no port")]
     NoPort,
@@ -19,7 +19,7 @@ pub enum NotAnAddress {
 /// # Errors
 ///
 /// The port is invalid, or is missing and there is no default.
-pub fn split_host_port(text: &str, default: Option<u16>) -> Result<(String, u16), NotAnAddress> {
+pub(crate) fn split_host_port(text: &str, default: Option<u16>) -> Result<(String, u16), NotAnAddress> {
     let has_port = text.rsplit_once(':').is_some_and(|(_, port)| !port.trim_end().ends_with(']'));
     if !has_port && default.is_none() {
         return Err(NotAnAddress::NoPort);
@@ -28,7 +28,7 @@ pub fn split_host_port(text: &str, default: Option<u16>) -> Result<(String, u16)
 }
 
 /// Returns `scheme://host:port/path`, with brackets around an IPv6 address. The port in `authority` is optional.
-pub fn url(scheme: &str, authority: &str, path: &str) -> String {
+pub(crate) fn url(scheme: &str, authority: &str, path: &str) -> String {
     let (host, port) = match split_host_port(authority, None) {
         Ok((host, port)) => (host, format!(":{port}")),
         Err(_) => (authority.to_owned(), String::new()),

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use ha_engine::postgres::words::quote;
 use ha_engine::settings::Repository;
+use ha_engine::settings::shell_words::quote;
 use serde_json::{Map, Value, json};
 
 /// The subcommand of this program that runs pgBackRest for PostgreSQL. pgBackRest requires its name in `archive_command`.

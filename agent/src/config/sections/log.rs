@@ -10,7 +10,7 @@ use crate::config::error::KeyError;
 use crate::config::section::Section;
 
 /// The format that is used when none is configured.
-pub const DEFAULT_FORMAT: &str = "%(asctime)s %(levelname)s: %(message)s";
+pub(crate) const DEFAULT_FORMAT: &str = "%(asctime)s %(levelname)s: %(message)s";
 
 /// A log level, in increasing order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -287,7 +287,7 @@ fn python_type_name(value: &Value) -> &'static str {
 }
 
 /// Returns the log level of `quoratectl`. `PATRONI_LOG_LEVEL` takes precedence, then `PATRONI_LOGLEVEL`, then `LOGLEVEL`.
-pub fn control_tool_level(variables: impl Fn(&str) -> Option<String>) -> LogLevel {
+pub(crate) fn control_tool_level(variables: impl Fn(&str) -> Option<String>) -> LogLevel {
     ["LOGLEVEL", "PATRONI_LOGLEVEL", "PATRONI_LOG_LEVEL"]
         .into_iter()
         .filter_map(variables)

@@ -1,7 +1,7 @@
 //! The `quorate` keys that configure the backup repository and the programs for major upgrades, backups and restores.
 
 use dcs_core::model::Timeline;
-use ha_engine::operation::{RecoveryTarget, Request};
+use ha_engine::admin::{RecoveryTarget, Request};
 use ha_engine::settings::{CommandLine, OperationSettings, RecoverySettings};
 
 use super::repository::{self, Variables};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ha_engine::postgres::value::guc_text;
+use ha_engine::settings::value::guc_text;
 use ha_engine::settings::{
     Authentication, BinaryNames, Credentials, PostgresSettings, ReplicaMethod, Secret, ServerAddress, StandbyCluster, values,
 };
@@ -75,7 +75,7 @@ pub(crate) fn ignored_by_role(section: &Map<String, Value>) -> Vec<String> {
     for (key, value) in KEYS_BY_ROLE.into_iter().filter_map(|key| Some((key, section.get(key).filter(|value| !value.is_null())?))) {
         match (key.starts_with("parameters"), value) {
             (true, Value::Object(parameters)) => {
-                let skipped = parameters.keys().filter(|name| ha_engine::postgres::cluster_wide::find(name).is_some());
+                let skipped = parameters.keys().filter(|name| ha_engine::settings::cluster_wide::find(name).is_some());
                 warnings
                     .extend(skipped.map(|name| format!("`postgresql.{key}.{name}` is ignored: this parameter cannot depend on the role")));
             }

@@ -12,7 +12,7 @@ use crate::config::section::Section;
 use crate::config::tree::{Places, join};
 
 /// The names of the store sections, in order of precedence.
-pub const STORES: [&str; 7] = ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "zookeeper"];
+pub(crate) const STORES: [&str; 7] = ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "zookeeper"];
 
 /// The store's section, and the settings common to all stores.
 #[derive(Clone)]

@@ -19,7 +19,7 @@ use super::{KeyError, StoreSettings};
 
 /// This agent's embedded Raft node.
 #[cfg(feature = "raft")]
-pub use dcs_raft::NodeHandle as RaftNode;
+pub(crate) use dcs_raft::NodeHandle as RaftNode;
 
 /// An uninhabited type, because this build has no embedded store.
 #[cfg(not(feature = "raft"))]
@@ -50,13 +50,13 @@ pub fn builtin_stores() -> Registry {
 ///
 /// The section has an unusable value.
 #[cfg(feature = "raft")]
-pub fn raft_config(settings: &StoreSettings) -> Result<dcs_raft::Config, KeyError> {
+pub(crate) fn raft_config(settings: &StoreSettings) -> Result<dcs_raft::Config, KeyError> {
     dcs_raft::Config::from_section(&settings.options).map_err(|error| located(settings, &error.into()))
 }
 
 /// An open store.
 #[derive(Debug)]
-pub struct Opened {
+pub(crate) struct Opened {
     /// The interface that the engine uses.
     pub dcs: Arc<dyn Dcs>,
     /// The handle through which a reload replaces credentials and certificates.
@@ -65,7 +65,7 @@ pub struct Opened {
 
 /// The credentials and certificates of an open store, which a reload replaces.
 #[derive(Debug)]
-pub struct Access {
+pub(crate) struct Access {
     section: &'static str,
     store: Store,
 }
@@ -76,7 +76,7 @@ impl Access {
     /// # Errors
     ///
     /// The new settings name another store or other servers, or a value or certificate is invalid. Nothing is changed.
-    pub async fn follow(&mut self, settings: &StoreSettings) -> Result<(), KeyError> {
+    pub(crate) async fn follow(&mut self, settings: &StoreSettings) -> Result<(), KeyError> {
         if settings.section != self.section {
             return Err(settings.error("", format!("the store `{}` stays in use until the agent is restarted", self.section)));
         }
@@ -88,12 +88,12 @@ impl Access {
     }
 
     /// Closes the store. An embedded Raft node transfers leadership and closes its files.
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         self.store.close().await;
     }
 
     /// Returns this agent's embedded Raft node, if it has one.
-    pub fn raft_node(&self) -> Option<RaftNode> {
+    pub(crate) fn raft_node(&self) -> Option<RaftNode> {
         #[cfg(feature = "raft")]
         return match self.store.backend() {
             Some(HostStore::Store(store)) => store,
@@ -106,17 +106,12 @@ impl Access {
     }
 }
 
-/// Returns the names of the store sections that this build supports.
-pub fn available() -> Vec<&'static str> {
-    builtin_stores().sections()
-}
-
 /// Validates the settings for [`open`] without opening anything.
 ///
 /// # Errors
 ///
 /// The section names a store that is not built in, or has an unusable value.
-pub fn check(settings: &StoreSettings) -> Result<(), KeyError> {
+pub(crate) fn check(settings: &StoreSettings) -> Result<(), KeyError> {
     settings.registry().factory(settings.section).map_err(|_| KeyError {
         hint: Some(format!("configure one of: {}", settings.registry().sections().join(", "))),
         ..settings.error("", format!("the store `{}` is not built into this program", settings.section))
@@ -130,25 +125,11 @@ pub fn check(settings: &StoreSettings) -> Result<(), KeyError> {
 /// # Errors
 ///
 /// As for [`check`], and if the node of the embedded store cannot open its files or listen.
-pub async fn open(settings: &StoreSettings, timing: Timing, clock: Arc<dyn Clock>) -> Result<Opened, KeyError> {
+pub(crate) async fn open(settings: &StoreSettings, timing: Timing, clock: Arc<dyn Clock>) -> Result<Opened, KeyError> {
     if !settings.ignored.is_empty() {
         tracing::warn!("Several stores are configured; using `{}` and ignoring `{}`", settings.section, settings.ignored.join("`, `"));
     }
     open_for(Purpose::Member, settings, None, timing, clock).await
-}
-
-/// Opens the configured store, or one Citus group in it, for `quoratectl`. Reads always return the latest data.
-///
-/// # Errors
-///
-/// As for [`check`].
-pub async fn open_for_control_tool(
-    settings: &StoreSettings,
-    group: Option<u32>,
-    timing: Timing,
-    clock: Arc<dyn Clock>,
-) -> Result<Arc<dyn Dcs>, KeyError> {
-    Ok(open_for(Purpose::Tool, settings, group, timing, clock).await?.dcs)
 }
 
 pub(crate) async fn open_for(

@@ -30,7 +30,7 @@ const SECTIONS: &[(&str, &str, &str)] = &[
 fn test_table_covers_every_builtin_store() {
     let mut tested: Vec<&str> = SECTIONS.iter().map(|(section, _, _)| *section).collect();
     tested.sort_unstable();
-    assert_eq!(available(), tested);
+    assert_eq!(builtin_stores().sections(), tested);
 }
 
 /// The configured hosts do not exist, so opening must succeed without contacting them.
@@ -43,7 +43,7 @@ async fn every_store_opens_offline_for_agent_and_quoratectl() {
         let mut opened = open(&settings, TIMING, Arc::clone(&clock)).await.expect("open");
         assert_eq!(opened.dcs.store_name(), *section);
         opened.access.follow(&settings).await.expect("nothing changed");
-        open_for_control_tool(&settings, Some(0), TIMING, clock).await.expect("open");
+        open_for(Purpose::Tool, &settings, Some(0), TIMING, clock).await.expect("open");
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -172,16 +171,7 @@ pub(super) fn synchronous_mode(value: &Value, _: &Context) -> Result<(), String>
 
 /// Finds the executable `name` in `directory`, or in `PATH` if `directory` is empty.
 fn find_program(name: &str, directory: &str) -> Option<PathBuf> {
-    let is_program =
-        |path: &PathBuf| fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0);
-    if name.contains('/') {
-        return Some(PathBuf::from(name)).filter(is_program);
-    }
-    if !directory.is_empty() {
-        return Some(Path::new(directory).join(name)).filter(is_program);
-    }
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path).map(|directory| directory.join(name)).find(is_program)
+    which::which(if name.contains('/') { PathBuf::from(name) } else { Path::new(directory).join(name) }).ok()
 }
 
 fn search_path_name(directory: &str) -> &str {

@@ -134,7 +134,7 @@ fn is_within(path: &str, outer: &str) -> bool {
 }
 
 /// Returns the local configuration as YAML with sorted keys. It contains credentials, as the files do.
-pub fn printed(local: &LocalConfig) -> String {
+pub(crate) fn printed(local: &LocalConfig) -> String {
     yaml::block(&Value::Object(local.tree().clone()))
 }
 

@@ -18,7 +18,7 @@ use serde_saphyr::options::DuplicateKeyPolicy;
 use serde_saphyr::{DefaultMessageFormatter, Location, Spanned};
 
 pub(super) use self::repeated::is_about_repeated_key;
-pub use self::write::{block, flow};
+pub(crate) use self::write::{block, flow};
 use super::secrets;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
@@ -33,7 +33,7 @@ const MAX_NODES: usize = 1_000_000;
 
 /// A parsed document.
 #[derive(Clone, Debug)]
-pub struct Document {
+pub(crate) struct Document {
     /// The root node.
     pub root: Node,
     /// Warnings about repeated keys.
@@ -68,7 +68,7 @@ impl SyntaxError {
 /// # Errors
 ///
 /// The text is not YAML, is larger than 16 MiB, or has a tag other than the standard ones.
-pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> {
+pub(crate) fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> {
     if text.len() > MAX_BYTES {
         let details = "it is larger than the limit of 16 MiB".to_owned();
         return Err(SyntaxError { source_name: source.to_string(), position: String::new(), details, is_unknown_tag: false });

@@ -8,7 +8,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::model::{ClusterView, History, Member, Role, ServerState};
-use ha_engine::operation::FORMER_DATA;
+use ha_engine::admin::FORMER_DATA;
 use serde_json::Value;
 
 use crate::control::error::{Error, ErrorKind};

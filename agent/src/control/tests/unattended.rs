@@ -135,7 +135,7 @@ async fn stored_request_is_withdrawn_if_leader_already_changed() {
     let request = dcs_core::model::FailoverRequest { candidate: Some("pg1".into()), ..Default::default() };
     for (leader, expected) in [("pg0", None), ("pg2", Some("pg2".into()))] {
         let tool = demo(&[("leader", leader), ("failover", r#"{"member":"pg1"}"#)]).await;
-        assert_eq!(tool.client().session().withdraw_if_superseded(Some(&"pg0".into()), &request).await, expected);
+        assert_eq!(tool.client().withdraw_if_superseded(Some(&"pg0".into()), &request).await, expected);
         assert_eq!(tool.stored("failover").unwrap().contains("pg1"), expected.is_none());
     }
 }

@@ -1,44 +1,55 @@
 //! `backup`: takes a backup now, lists the backups, or confirms their expiry.
 
-use ha_engine::operation::{BackupState, Expiry, ListedBackup, RepositoryReport};
+use ha_engine::admin::{BackupState, Expiry, ListedBackup, RepositoryReport};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::operation::failure;
-use crate::check::{size, utc};
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
-use crate::control::session::Session;
+use crate::control::Client;
 use crate::ctl::context::Context;
+use crate::ctl::options::{FormatArg, Target};
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
-use crate::ctl::target::Target;
+use crate::node::check::utc;
+use ha_engine::size;
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Action {
-    Take,
-    List(Format),
-    Expire { force: bool },
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The cluster
+    #[arg(value_name = "CLUSTER_NAME")]
+    cluster: Option<String>,
+    /// List the backups in the repository, and the times that can be restored
+    #[arg(long)]
+    list: bool,
+    /// With --list: the output format
+    #[arg(short, long, value_enum, default_value = "pretty", requires = "list")]
+    format: FormatArg,
+    /// List the backups outside the retention and delete them; this confirms a shorter retention
+    #[arg(long, conflicts_with = "list")]
+    expire: bool,
+    /// With --expire: do not ask for confirmation
+    #[arg(long, requires = "expire")]
+    force: bool,
 }
 
-pub(crate) async fn run(context: &mut Context, target: &Target, action: Action) -> Result<(), Failure> {
-    let cluster = context.open_one(target).await?;
-    let Context { console, time, agents, .. } = context;
-    let session = Session { cluster: &cluster, agents: &**agents, limit: None };
-    match action {
-        Action::List(format) => console.write(&render_list(&session.catalogue().await.map_err(failure)?, format)),
-        Action::Expire { force } => expire(session, console, force).await,
-        Action::Take => {
-            // Ignore write errors, so that a closed output does not abort the wait.
-            let mut print = |text: &str| drop(console.line(format!("{} {text}", time.seconds())));
-            let backup = session.backup(&mut print).await.map_err(failure)?;
-            console.line(format!("Success: {} took the backup in {:.1} s", backup.member, backup.duration().as_secs_f64()))
-        }
+pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let cluster = context.open_one(&Target { cluster: options.cluster, ..Target::default() }).await?;
+    let Context { console, time, .. } = context;
+    if options.list {
+        return console.write(&render_list(&cluster.catalogue().await.map_err(failure)?, options.format.into()));
     }
+    if options.expire {
+        return expire(&cluster, console, options.force).await;
+    }
+    // Ignore write errors, so that a closed output does not abort the wait.
+    let backup = cluster.backup(|text| drop(console.line(format!("{} {text}", time.seconds())))).await.map_err(failure)?;
+    console.line(format!("Success: {} took the backup in {:.1} s", backup.member, backup.duration().as_secs_f64()))
 }
 
-async fn expire(session: Session<'_>, console: &mut Console, force: bool) -> Result<(), Failure> {
-    let report = session.catalogue().await.map_err(failure)?;
+async fn expire(cluster: &Client, console: &mut Console, force: bool) -> Result<(), Failure> {
+    let report = cluster.catalogue().await.map_err(failure)?;
     let (expiry, days) = pending_expiry(&report).map_err(Failure::error)?;
     if expiry.outdated.is_empty() && expiry.former_days.is_none() {
         return console.line(format!("Nothing to do: a retention of {days} days needs every backup"));
@@ -58,7 +69,7 @@ async fn expire(session: Session<'_>, console: &mut Console, force: bool) -> Res
     if !force && !console.confirm("Confirm this expiry?").await? {
         return Err(Failure::error("The expiry was not confirmed: nothing was deleted"));
     }
-    session.expire(expiry).await.map_err(failure)?;
+    cluster.expire(expiry).await.map_err(failure)?;
     console.line(format!("Success: the retention is {days} days; backups deleted: {}", expiry.outdated.len()))
 }
 

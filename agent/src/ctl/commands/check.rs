@@ -1,19 +1,18 @@
 //! `check`: reports whether the cluster would survive the loss of its primary.
 
-use std::fmt::Write as _;
 use std::pin::pin;
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::certificates::Certificate;
-use crate::check::{Report, Severity};
 use crate::client::http::endpoint_url;
 use crate::console::failure::Failure;
 use crate::control::check;
 use crate::ctl::context::Context;
-use crate::ctl::target::Target;
+use crate::ctl::options::{OptionalCluster, Target};
 use crate::format::python;
+use crate::node::check::{Report, Severity};
 
 /// How long to wait for the local agent's report before also querying the members directly.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -21,20 +20,22 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// The exit status for a critical finding, and for a check that cannot run.
 pub(crate) const CRITICAL: u8 = 2;
 
-/// The options of the command.
-#[derive(Clone, Debug)]
+#[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    pub(crate) target: Target,
-    pub(crate) json: bool,
-    /// The client certificates of `quoratectl` itself.
-    pub(crate) certificates: Vec<Certificate>,
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// Output format
+    #[arg(short, long, value_parser = ["pretty", "json"], default_value = "pretty")]
+    format: String,
 }
 
 /// Prints the report, and returns the exit status.
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<u8, Failure> {
-    let scope = context.cluster_name(&options.target)?;
-    let report = prefer(report_of_own_agent(context, &options.target, &scope), build_report(context, &options, &scope)).await;
-    context.console.write(&if options.json { format!("{}\n", python::json(&json!(report))) } else { text(&report) })?;
+    let target = options.cluster.target_in_configured_group();
+    let scope = context.cluster_name(&target)?;
+    let certificates = context.certificates.clone().read().await;
+    let report = prefer(report_of_own_agent(context, &target, &scope), build_report(context, &target, &scope, &certificates)).await;
+    context.console.write(&if options.format == "json" { format!("{}\n", python::json(&json!(report))) } else { report.to_text() })?;
     Ok(match report.severity() {
         Severity::Info => 0,
         Severity::Warning => 1,
@@ -77,10 +78,10 @@ const fn is_raft_node(_: &Context) -> bool {
     false
 }
 
-async fn build_report(context: &Context, options: &Options, scope: &str) -> Report {
-    let cluster = async { context.open_one(&options.target).await.map_err(|failure| failure.to_string()) };
+async fn build_report(context: &Context, target: &Target, scope: &str, certificates: &[Certificate]) -> Report {
+    let cluster = async { context.open_one(target).await.map_err(|failure| failure.to_string()) };
     let now = || context.time.instant();
-    let report = check::report(&*context.agents, scope, cluster, context.settings.citus, &options.certificates, now).await;
+    let report = check::report(&*context.agents, scope, cluster, context.settings.citus, certificates, now).await;
     if report.has_read_the_store() { report } else { with_storage_errors(context, report).await }
 }
 
@@ -90,7 +91,7 @@ async fn with_storage_errors(context: &Context, mut report: Report) -> Report {
     const TIMEOUT: Duration = Duration::from_secs(3);
 
     let Ok(config) = &context.raft else { return report };
-    let view = crate::ctl::raft_nodes::RaftNodes::new(config).look(dcs_core::Deadline::after(TIMEOUT)).await;
+    let view = crate::control::raft::RaftNodes::new(config).look(dcs_core::Deadline::after(TIMEOUT)).await;
     let errors = view.statuses().filter_map(|status| Some((status.address.clone(), status.storage_problem.clone()?)));
     report.add_storage_errors(&Vec::from_iter(errors));
     report
@@ -99,32 +100,6 @@ async fn with_storage_errors(context: &Context, mut report: Report) -> Report {
 #[cfg(not(feature = "raft"))]
 async fn with_storage_errors(_: &Context, report: Report) -> Report {
     report
-}
-
-fn text(report: &Report) -> String {
-    let mut text = format!("Cluster {}: {}\n{}\n", report.scope, report.status, report.failover.summary);
-    if let Some(tolerance) = report.tolerance {
-        let _ = writeln!(text, "{}", tolerance.summary());
-    }
-    if let Some(backup) = &report.last_backup {
-        let (started, seconds) = (crate::check::utc(backup.started()), backup.duration().as_secs_f64());
-        let _ = writeln!(text, "Last backup: {started} on {}, in {seconds:.1} s", backup.member);
-    }
-    for route in &report.routers {
-        let targets = [("writes", &route.writes), ("reads", &route.reads)].into_iter().filter(|(_, members)| !members.is_empty());
-        let targets: Vec<String> = targets.map(|(traffic, members)| format!("{traffic} go to {}", members.join(", "))).collect();
-        let _ = writeln!(text, "Router {}: {}", route.name, if targets.is_empty() { "no route".to_owned() } else { targets.join("; ") });
-    }
-    for finding in &report.findings {
-        let (severity, member) = (finding.severity.as_str().to_uppercase(), finding.member.as_deref().unwrap_or("cluster"));
-        let _ = write!(text, "\n{severity} {member}: {} [{}]\n  Fix: {}\n", one_line(&finding.cause), finding.code, one_line(&finding.fix));
-    }
-    // Strip control characters, because names and errors come from other machines.
-    text.replace(|character: char| character.is_control() && character != '\n', " ")
-}
-
-fn one_line(text: &str) -> String {
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -173,7 +148,7 @@ mod tests {
             (&client, report("demo", Some("pg1")), false),
             (&node, report("other", Some("pg1")), false),
             (&node, report("demo", None), false),
-            // Patroni and older agents treat the path as a health check.
+            // Patroni treats the path as a health check.
             (&node, json!({"state": "running"}).to_string(), false),
         ] {
             let mut tool = Tool::with(&DEMO).await.on_node("pg0").agent("GET http://pg0:8008/check?fresh=true", 200, &body);

@@ -17,108 +17,90 @@ use crate::control::Config;
 use crate::control::preflight::Review;
 use crate::control::settle::OtherAgents;
 use crate::ctl::context::Context;
+use crate::ctl::options::OptionalCluster;
 use crate::ctl::render::diff;
-use crate::ctl::target::Target;
 
-/// The options of the command.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// Do not show the diff.
-    pub quiet: bool,
-    /// Skip all prompts.
-    pub force: bool,
-    /// The changes. If there are none, the editor is opened.
-    pub requested: Requested,
+/// The file name that stands for standard input.
+const STANDARD_INPUT: &str = "-";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// Do not show changes
+    #[arg(short, long)]
+    quiet: bool,
+    /// Set specific configuration value. Can be specified multiple times
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Set specific PostgreSQL parameter value. Shorthand for -s postgresql.parameters. Can be specified multiple times
+    #[arg(short, long, value_name = "NAME=VALUE")]
+    pg: Vec<String>,
+    /// Apply configuration from file. Use - for stdin
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    apply: Option<String>,
+    /// Apply configuration from file, replacing existing configuration. Use - for stdin
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    replace: Option<String>,
+    /// Change nothing: show the changes, their mistakes and what needs a restart; fail on an invalid value
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    force: bool,
 }
 
-/// Changes given on the command line.
-#[derive(Clone, Debug, Default)]
-pub struct Requested {
-    /// The document that replaces the configuration (`--replace`).
-    pub replace: Option<Input>,
-    /// The document to merge into the configuration (`--apply`).
-    pub apply: Option<Input>,
-    /// The `KEY=VALUE` assignments. PostgreSQL parameters already have the prefix `postgresql.parameters.`.
-    pub assignments: Vec<String>,
-}
-
-/// The source of a document.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
-    /// The rest of standard input.
-    Standard,
-    /// The file with this name.
-    File(String),
-}
-
-impl Input {
-    /// Parses a file argument, where `-` means standard input.
-    pub fn named(name: String) -> Self {
-        if name == "-" { Self::Standard } else { Self::File(name) }
-    }
-
-    async fn read(&self, context: &mut Context) -> Result<Map<String, Value>, Failure> {
-        let (name, read) = match self {
-            Self::Standard => ("standard input", context.console.rest_of_input().await),
-            Self::File(name) => (name.as_str(), fs::read_to_string(name).await),
-        };
-        let text = read.map_err(|error| Failure::error(format!("cannot read {name}: {error}")))?;
-        parse_object(&text, name)
-    }
-}
-
-impl Requested {
-    fn is_empty(&self) -> bool {
-        self.replace.is_none() && self.apply.is_none() && self.assignments.is_empty()
+impl Options {
+    fn has_changes(&self) -> bool {
+        self.replace.is_some() || self.apply.is_some() || !self.set.is_empty() || !self.pg.is_empty()
     }
 
     fn uses_standard_input(&self) -> bool {
-        [&self.replace, &self.apply].into_iter().any(|input| *input == Some(Input::Standard))
+        [&self.replace, &self.apply].into_iter().any(|file| file.as_deref() == Some(STANDARD_INPUT))
     }
 
     async fn apply_to(&self, context: &mut Context, config: &Map<String, Value>) -> Result<Map<String, Value>, Failure> {
-        let mut changed = config.clone();
-        if let Some(input) = &self.replace {
-            let document = input.read(context).await?;
-            changed = Map::new();
-            merge_patch(&mut changed, &document);
+        let mut changed = if self.replace.is_some() { Map::new() } else { config.clone() };
+        for file in self.replace.iter().chain(&self.apply) {
+            merge_patch(&mut changed, &read_document(context, file).await?);
         }
-        if let Some(input) = &self.apply {
-            let document = input.read(context).await?;
-            merge_patch(&mut changed, &document);
-        }
-        for assignment in &self.assignments {
+        for assignment in &self.set {
             assign(&mut changed, assignment)?;
+        }
+        for parameter in &self.pg {
+            assign(&mut changed, &format!("postgresql.parameters.{}", parameter.trim_start()))?;
         }
         Ok(changed)
     }
 }
 
-/// Changes the configuration.
+async fn read_document(context: &mut Context, file: &str) -> Result<Map<String, Value>, Failure> {
+    let (name, read) = match file {
+        STANDARD_INPUT => ("standard input", context.console.rest_of_input().await),
+        name => (name, fs::read_to_string(name).await),
+    };
+    let text = read.map_err(|error| Failure::error(format!("cannot read {name}: {error}")))?;
+    parse_object(&text, name)
+}
+
+/// Changes the configuration. A dry run changes nothing, and fails if the result has an invalid value.
 ///
 /// # Errors
 ///
 /// There is no configuration, the change cannot be read, or a concurrent change came first.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    run_or_preview(context, options, false).await
-}
-
-/// Like [`run`]. A `dry_run` changes nothing, and fails if the result has an invalid value.
-pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_run: bool) -> Result<(), Failure> {
-    let cluster = context.open_one(&options.target).await?;
-    let Config { document: data, revision } = context.on(&cluster).config().await?;
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let cluster = context.open_one(&options.cluster.target_in_configured_group()).await?;
+    let Config { document: data, revision } = cluster.config().await?;
     let before = document(&data);
 
-    let (after, changed) = if options.requested.is_empty() {
+    let (after, changed) = if !options.has_changes() {
         edit(context, &data, &cluster.name).await?
     } else {
-        let changed = options.requested.apply_to(context, &data).await?;
+        let changed = options.apply_to(context, &data).await?;
         (document(&changed), changed)
     };
-    let found = context.on(&cluster).review(&changed, review::needs_server_review(&data, &changed)).await?;
-    if dry_run {
+    let found = cluster.review(&changed, review::needs_server_review(&data, &changed)).await?;
+    if options.dry_run {
         let diff = (!options.quiet).then(|| diff::unified(&before, &after));
         return preview(context, diff.as_deref().unwrap_or_default(), &found, review::parameters_needing_restart(&data, &changed));
     }
@@ -141,7 +123,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
         }
     }
     if !options.force {
-        if options.requested.uses_standard_input() {
+        if options.uses_standard_input() {
             return context.console.refusal("Use --force option to apply changes");
         }
         if !context.console.confirm("Apply these changes?").await? {
@@ -149,11 +131,11 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
             return Ok(());
         }
     }
-    context.on(&cluster).replace_config(&Config { document: data, revision }, changed).await?;
+    cluster.replace_config(&Config { document: data, revision }, changed).await?;
     context.console.line("Configuration changed")?;
     // Wait for the agents to apply the change, as `restart --pending` may follow. Like `patronictl`, do not wait for Patroni members.
     if !found.tried_by.is_empty()
-        && let Err(error) = context.on(&cluster).await_config(&found.tried_by, OtherAgents::Ignore).await
+        && let Err(error) = cluster.await_config(&found.tried_by, OtherAgents::Ignore).await
     {
         tracing::warn!("{error}");
         context.console.note_refusal();

@@ -1,32 +1,71 @@
-//! Prompts and output shared by `switchover` and `failover`. Scripts rely on the order of the prompts.
+//! `switchover` and `failover`. Scripts rely on the order of the prompts.
 
-use std::time::Duration;
-
-use dcs_core::model::{ClusterView, MemberName, ScheduledTime};
+use dcs_core::model::{MemberName, ScheduledTime};
 use ha_engine::settings::GlobalConfig;
-use http::StatusCode;
 
 use crate::console::failure::Failure;
-use crate::control::handover::{self, Checks, Fallback, Request, Stored};
-use crate::control::session::Session;
-use crate::control::{Error, ErrorKind};
-use crate::ctl::context::{Cluster, Context};
+use crate::control::handover::{self, Await, Checks, Event, Fallback, Outcome, Request};
+use crate::control::{Client, ErrorKind};
+use crate::ctl::context::Context;
 use crate::ctl::groups::Part;
 use crate::ctl::most_wal::Comparison;
-use crate::ctl::preparation;
+use crate::ctl::options::{OptionalCluster, Target};
 use crate::ctl::render::summary;
-use crate::ctl::target::Target;
 use crate::ctl::zones;
 use crate::format::python;
 
-/// How long strict mode waits, in addition to `ttl`, for the result of a request that was written to the store.
-const PROMOTION_ALLOWANCE: Duration = Duration::from_secs(60);
 /// The text in an agent's response that marks a takeover by a member other than the candidate.
 const INSTEAD_OF: &str = "\" instead of \"";
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct SwitchoverOptions {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// The name of the current leader
+    #[arg(long, visible_alias = "primary", alias = "master", value_name = "TEXT")]
+    leader: Option<String>,
+    /// The name of the candidate
+    #[arg(long, value_name = "TEXT")]
+    candidate: Option<String>,
+    /// Switch over to a member of this site
+    #[arg(long, value_name = "TEXT", conflicts_with = "candidate")]
+    site: Option<String>,
+    /// Timestamp of a scheduled switchover in unambiguous format (e.g. ISO 8601)
+    #[arg(long, value_name = "TEXT")]
+    scheduled: Option<String>,
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct FailoverOptions {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// The name of the candidate
+    #[arg(long, value_name = "TEXT")]
+    candidate: Option<String>,
+    /// Choose the candidate among the members of this site
+    #[arg(long, value_name = "TEXT")]
+    site: Option<String>,
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    force: bool,
+}
+
+pub(crate) async fn switchover(context: &mut Context, options: SwitchoverOptions) -> Result<(), Failure> {
+    let SwitchoverOptions { cluster, leader, candidate, site, scheduled, force } = options;
+    run(context, &cluster.target(), Kind::Switchover { leader, scheduled }, candidate, site, force).await
+}
+
+pub(crate) async fn failover(context: &mut Context, options: FailoverOptions) -> Result<(), Failure> {
+    let FailoverOptions { cluster, candidate, site, force } = options;
+    run(context, &cluster.target(), Kind::Failover, candidate, site, force).await
+}
+
 /// Switchover or failover.
 #[derive(Clone, Debug)]
-pub(super) enum Kind {
+enum Kind {
     /// The leader steps down.
     Switchover {
         /// The leader that the user named.
@@ -51,8 +90,8 @@ impl Kind {
     }
 }
 
-/// Runs the switchover or failover.
-pub(super) async fn run(
+/// Prompts for missing options, and sends the request. A rejection by the agent is printed, and is an error only in strict mode.
+async fn run(
     context: &mut Context,
     target: &Target,
     kind: Kind,
@@ -60,6 +99,7 @@ pub(super) async fn run(
     site: Option<String>,
     force: bool,
 ) -> Result<(), Failure> {
+    let site = site.filter(|site| !site.is_empty());
     let cluster = context.open(target).await?;
     let groups = context.load_groups(&cluster).await?;
     context.console.line("Current cluster topology")?;
@@ -67,7 +107,7 @@ pub(super) async fn run(
     let (cluster, view) = match groups.part {
         Part::AllGroups => {
             let cluster = choose_group(context, &cluster, force).await?;
-            let view = cluster.load().await?;
+            let view = cluster.view().await?;
             (cluster, view)
         }
         Part::Whole | Part::Group(_) => (cluster, groups.first()),
@@ -81,82 +121,43 @@ pub(super) async fn run(
     let request = Request { kind: kind.control_kind(), leader, site: site.clone(), candidate, at };
     dialog.confirm(context, request.at).await?;
 
-    match send(context, &cluster, &view, &request).await {
-        Ok(text) => report_success(context, &cluster, &text).await,
-        Err(error) if error.status.is_some() => report_failure(context, &cluster, &view, &request, &error).await,
-        Err(reason) => {
+    let Context { console, time, .. } = context;
+    let until = if console.is_strict() { Await::Decision } else { Await::Response };
+    let mut print = |event| match event {
+        Event::Preparing(preparation) => console.progress(&preparation.to_string()),
+        Event::FallingBack(reason) => {
             tracing::warn!("{reason}");
             tracing::warn!("Failing over to DCS");
-            let now = context.time.event();
-            context.console.line(format!("{now} Could not {} using Patroni api, falling back to DCS", kind.word()))?;
-            send_through_store(context, &cluster, &view, &request).await
+            // A closed output does not stop the request.
+            drop(console.line(format!("{} Could not {} using Patroni api, falling back to DCS", time.event(), kind.word())));
+        }
+        Event::AwaitingLeader => console.progress("Waiting for the new leader"),
+    };
+    let title = request.kind.title();
+    match cluster.hand_over(&view, &request, (Fallback::Store, until), &mut print).await? {
+        Outcome::Accepted(text) => report_success(context, &cluster, &text).await,
+        Outcome::Superseded(new) if request.at.is_some() => {
+            context.console.refusal(format!("{title} failed, details: {new} has taken over meanwhile"))
+        }
+        Outcome::Superseded(new) | Outcome::Completed(new) => report_success(context, &cluster, &success_message(&request, &new)).await,
+        Outcome::Stored => context.show_view(&cluster, &view),
+        Outcome::Refused(error, reason) => {
+            let result = if error.kind == ErrorKind::Unfinished { "result unknown" } else { "failed" };
+            context.console.refusal(format!("{title} {result}, details: {}, {}", error.status.unwrap_or_default(), error.message))?;
+            reason.map_or(Ok(()), |reason| context.console.line(format!("Reason: {reason}")))
         }
     }
 }
 
-async fn report_success(context: &mut Context, cluster: &Cluster, text: &str) -> Result<(), Failure> {
+async fn report_success(context: &mut Context, cluster: &Client, text: &str) -> Result<(), Failure> {
     // Report success first: later steps may fail.
     let now = context.time.event();
     context.console.line(format!("{now} {text}"))?;
     if text.contains(INSTEAD_OF) {
         context.console.note_refusal();
     }
-    let view = cluster.load().await?;
-    context.show_members(cluster, &cluster.seen(&view))
-}
-
-/// Prints the agent's error response, and the reason from its journal if there is one.
-async fn report_failure(
-    context: &mut Context,
-    cluster: &Cluster,
-    view: &ClusterView,
-    request: &Request,
-    error: &Error,
-) -> Result<(), Failure> {
-    let result = if error.kind == ErrorKind::Unfinished { "result unknown" } else { "failed" };
-    let status = error.status.unwrap_or_default();
-    context.console.refusal(format!("{} {result}, details: {status}, {}", request.kind.title(), error.message))?;
-    match context.on(cluster).explain_refusal(view, request, error).await {
-        Some(reason) => context.console.line(format!("Reason: {reason}")),
-        None => Ok(()),
-    }
-}
-
-/// Writes the request to the store. Like `patronictl`, it does not wait for the result, unless strict mode must report it.
-async fn send_through_store(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<(), Failure> {
-    let old = view.leader_name();
-    let title = request.kind.title();
-    match context.on(cluster).store_handover(old, request).await? {
-        Stored::Superseded(new) if request.at.is_some() => {
-            context.console.refusal(format!("{title} failed, details: {new} has taken over meanwhile"))
-        }
-        Stored::Superseded(new) => report_success(context, cluster, &success_message(request, &new)).await,
-        Stored::Pending if context.console.is_strict() && request.at.is_none() => {
-            context.console.progress("Waiting for the new leader");
-            let session = Session { limit: Some(summary::modes(view).ttl + PROMOTION_ALLOWANCE), ..context.on(cluster) };
-            let handover = session.await_successor(old).await;
-            let handover = handover.map_err(|error| Failure::error(format!("{title} was not completed: {error}")))?;
-            report_success(context, cluster, &success_message(request, &handover.new_leader)).await
-        }
-        Stored::Pending => context.show_members(cluster, &cluster.seen(view)),
-    }
-}
-
-/// Sends the request to an agent and returns the response text. The agent stops waiting after two cycles, so if the leader is slow to
-/// prepare its stop, this function continues to wait for the new leader.
-async fn send(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<String, Error> {
-    let session = Session { cluster, agents: &*context.agents, limit: None };
-    let leader = view.leader_member();
-    let response = session.request_handover(view, request, Fallback::Store);
-    let (response, is_slow) = preparation::with_progress(&mut context.console, session, leader, response).await;
-    if !is_slow || !response.as_ref().is_err_and(|error| error.kind == ErrorKind::Unfinished && error.status.is_some()) {
-        return response;
-    }
-    let (handover, _) =
-        preparation::with_progress(&mut context.console, session, leader, session.await_successor(view.leader_name())).await;
-    // An error with an HTTP status keeps the caller from writing the request to the store again.
-    let new = handover.map_err(|error| Error { status: Some(StatusCode::SERVICE_UNAVAILABLE.as_u16()), ..error })?.new_leader;
-    Ok(success_message(request, &new))
+    let view = cluster.view().await?;
+    context.show_view(cluster, &view)
 }
 
 /// Builds the text that an agent would return when `new` has become the leader.
@@ -172,7 +173,7 @@ fn success_message(request: &Request, new: &MemberName) -> String {
 }
 
 /// Prompts for a Citus group and opens it, because each group has its own leader.
-async fn choose_group(context: &mut Context, cluster: &Cluster, force: bool) -> Result<Cluster, Failure> {
+async fn choose_group(context: &mut Context, cluster: &Client, force: bool) -> Result<Client, Failure> {
     if force {
         return Err(Failure::error("For Citus clusters the --group must me specified"));
     }

@@ -4,17 +4,16 @@ use serde_json::{Value, json};
 
 use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::render::output::{EmptyValues, Format, Listing};
+use crate::ctl::options::{OptionalCluster, OutputFormat};
+use crate::ctl::render::output::{EmptyValues, Listing};
 use crate::ctl::render::table::Align;
-use crate::ctl::target::Target;
 
-/// The options of the command.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// The output format.
-    pub format: Format,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    #[command(flatten)]
+    format: OutputFormat,
 }
 
 /// Prints the timeline history.
@@ -22,11 +21,11 @@ pub struct Options {
 /// # Errors
 ///
 /// The cluster cannot be read.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let view = context.open_one(&options.target).await?.load().await?;
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let view = context.open_one(&options.cluster.target_in_configured_group()).await?.view().await?;
     let headings =
         [("TL", Align::Right), ("LSN", Align::Right), ("Reason", Align::Left), ("Timestamp", Align::Left), ("New Leader", Align::Left)];
-    // Stored values are shown unchanged. Entries written by old agents have fewer fields and are padded.
+    // Stored values are shown unchanged. Entries written by old versions of Patroni have fewer fields and are padded.
     let padded = |entry: &Vec<Value>| {
         let missing = std::iter::repeat(json!(""));
         entry.iter().cloned().chain(missing).take(headings.len()).collect::<Vec<_>>()
@@ -35,5 +34,5 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     // An entry for timeline 0 only reserves a timeline ID for a promotion, so it is hidden.
     let rows = raw.as_array().into_iter().flatten().filter(|entry| entry[0] != 0).filter_map(Value::as_array).map(padded).collect();
     let listing = Listing { title: String::new(), columns: headings.map(|(heading, align)| (heading.into(), align)).to_vec(), rows };
-    context.console.write(&listing.render(options.format, EmptyValues::Kept))
+    context.console.write(&listing.render(options.format.chosen(), EmptyValues::Kept))
 }

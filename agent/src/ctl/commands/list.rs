@@ -1,32 +1,47 @@
 //! `list` and `topology`: print the members of clusters.
 
-use std::time::Duration;
-
-use ha_engine::operation::FORMER_DATA;
+use ha_engine::admin::FORMER_DATA;
 use tokio::time::Instant;
 
 use super::next_round;
 use crate::console::failure::Failure;
-use crate::ctl::context::{Cluster, Context};
+use crate::control::Client;
+use crate::ctl::context::Context;
+use crate::ctl::options::{FormatArg, Group, OutputFormat, Target, Watch};
 use crate::ctl::render::member_table::{self, Shown};
 use crate::ctl::render::output::Format;
-use crate::ctl::target::Target;
 
-/// The options of the command.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The cluster names; empty means the configured scope.
-    pub clusters: Vec<String>,
-    /// The Citus group.
-    pub group: Option<u32>,
-    /// Whether restarts and tags are always shown.
-    pub extended: bool,
-    /// Whether the time is printed first.
-    pub timestamp: bool,
-    /// The output format.
-    pub format: Format,
-    /// The repeat interval; `None` prints once.
-    pub every: Option<Duration>,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The clusters; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAMES")]
+    clusters: Vec<String>,
+    #[command(flatten)]
+    group: Group,
+    /// Show only the members of this site
+    #[arg(long, value_name = "TEXT")]
+    site: Option<String>,
+    /// Show pending restarts, scheduled restarts and tags, even if empty
+    #[arg(short, long)]
+    extended: bool,
+    /// Print timestamp
+    #[arg(short, long)]
+    timestamp: bool,
+    #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
+    watch: Watch,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TopologyOptions {
+    /// The clusters; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAMES")]
+    clusters: Vec<String>,
+    #[command(flatten)]
+    group: Group,
+    #[command(flatten)]
+    watch: Watch,
 }
 
 /// Prints the tables, once or repeatedly.
@@ -34,11 +49,20 @@ pub struct Options {
 /// # Errors
 ///
 /// A cluster cannot be read.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    run_in_site(context, options, None).await
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let format = options.format.chosen();
+    print(context, options, format).await
 }
 
-pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: Option<String>) -> Result<(), Failure> {
+/// Prints the members as a tree.
+pub(crate) async fn run_topology(context: &mut Context, options: TopologyOptions) -> Result<(), Failure> {
+    let TopologyOptions { clusters, group, watch } = options;
+    let format = OutputFormat { format: FormatArg::Pretty };
+    print(context, Options { clusters, group, site: None, extended: false, timestamp: false, format, watch }, Format::Topology).await
+}
+
+async fn print(context: &mut Context, options: Options, format: Format) -> Result<(), Failure> {
+    let (every, site) = (options.watch.interval(), options.site.as_deref().filter(|site| !site.is_empty()));
     let mut names = options.clusters.clone();
     if names.is_empty() {
         names.extend(context.settings.scope.clone());
@@ -49,12 +73,12 @@ pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: O
     }
     let mut clusters = Vec::new();
     for name in names {
-        let target = Target { cluster: Some(name), group: options.group, group_from_configuration: false };
+        let target = Target { cluster: Some(name), group: options.group.group, group_from_configuration: false };
         clusters.push(context.open(&target).await?);
     }
     loop {
         let started = Instant::now();
-        if options.every.is_some() {
+        if every.is_some() {
             context.console.clear()?;
         }
         if options.timestamp {
@@ -63,20 +87,20 @@ pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: O
         }
         for cluster in &clusters {
             let groups = context.load_groups(cluster).await?;
-            let shown = Shown { name: &cluster.name, extended: options.extended, format: options.format };
-            context.console.write(&member_table::render_site(&groups, shown, site.as_deref()))?;
-            if options.format.is_drawn() {
-                operation_footer(context, cluster).await.iter().try_for_each(|line| context.console.line(line))?;
+            let shown = Shown { name: &cluster.name, extended: options.extended, format, site };
+            context.console.write(&member_table::render(&groups, shown))?;
+            if format.is_drawn() {
+                operation_footer(cluster).await.iter().try_for_each(|line| context.console.line(line))?;
             }
         }
-        let Some(every) = options.every else { return Ok(()) };
+        let Some(every) = every else { return Ok(()) };
         next_round(started, every).await;
     }
 }
 
 /// Returns the footer lines about a major upgrade or a restore.
-async fn operation_footer(context: &Context, cluster: &Cluster) -> Vec<String> {
-    match context.on(cluster).operation().await {
+async fn operation_footer(cluster: &Client) -> Vec<String> {
+    match cluster.view_and_operation().await {
         Ok((_, Some(operation))) if !operation.phase.has_ended() => vec![format!(" Operation: {operation}")],
         Ok((view, _)) => (view.members.iter().filter(|member| member.record.other.contains_key(FORMER_DATA)))
             .map(|member| format!(" Stopped with the data from before the last upgrade or restore: {}", member.name))

@@ -3,17 +3,15 @@
 use crate::console::failure::Failure;
 use crate::control::{Error, ErrorKind};
 use crate::ctl::context::Context;
-use crate::ctl::target::Target;
+use crate::ctl::options::OptionalCluster;
 
-/// The options of the command.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// Whether to pause; otherwise to resume.
-    pub pause: bool,
-    /// Wait until all members have applied the change.
-    pub wait: bool,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// Wait until all members have applied the change
+    #[arg(long)]
+    wait: bool,
 }
 
 /// Sends the change to the first reachable member.
@@ -21,15 +19,14 @@ pub struct Options {
 /// # Errors
 ///
 /// The mode is already set, or no member is reachable. A rejection is printed and is not an error.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let cluster = context.open_one(&options.target).await?;
-    let view = cluster.load().await?;
-    let (verb, done) = if options.pause { ("pause", "paused") } else { ("resume", "resumed") };
-    let mut outcome = context.on(&cluster).request_pause(&view, options.pause).await;
-    if options.wait && outcome.is_ok() {
-        context.console.line(format!("'{verb}' request sent, waiting until it is recognized by all nodes"))?;
-        outcome = context.on(&cluster).await_pause(&view, options.pause).await;
-    }
+pub(super) async fn run(context: &mut Context, options: Options, pause: bool) -> Result<(), Failure> {
+    let cluster = context.open_one(&options.cluster.target_in_configured_group()).await?;
+    let view = cluster.view().await?;
+    let (verb, done) = if pause { ("pause", "paused") } else { ("resume", "resumed") };
+    let mut printed = Ok(());
+    let mut announce = || printed = context.console.line(format!("'{verb}' request sent, waiting until it is recognized by all nodes"));
+    let outcome = cluster.set_pause(&view, pause, if options.wait { Some(&mut announce) } else { None }).await;
+    printed?;
     match outcome {
         Ok(()) => context.console.line(format!("Success: cluster management is {done}")),
         Err(Error { status: Some(code), message, .. }) => {

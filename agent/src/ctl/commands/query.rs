@@ -1,10 +1,10 @@
 //! `query`: runs SQL on a member.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
+use clap::ValueEnum as _;
 use ha_engine::endpoint::ConnUrl;
-use ha_engine::postgres::inquiry::{Answer, Kind, Login};
+use ha_engine::postgres::user_query::{Answer, Kind, Login};
 use ha_engine::settings::Secret;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -15,39 +15,46 @@ use crate::ctl::context::Context;
 use crate::ctl::databases::{Outcome, Question};
 use crate::ctl::groups::Groups;
 use crate::ctl::members;
+use crate::ctl::options::{FormatArg, OptionalCluster, Role, Watch};
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
-use crate::ctl::syntax::usage;
-use crate::ctl::target::{Role, Target};
 
 /// The message for a successful statement without a result set, as in the driver that `patronictl` uses.
 const NOTHING_TO_FETCH: &str = "no results to fetch";
 
-/// The options of the command.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// The SQL text.
-    pub command: Option<String>,
-    /// A file with the SQL text; `-` is standard input.
-    pub file: Option<PathBuf>,
-    /// Query the first member with this role.
-    pub role: Option<Role>,
-    /// Query the member with this name.
-    pub member: Option<String>,
-    /// The database user.
-    pub username: Option<String>,
-    /// The database.
-    pub dbname: Option<String>,
-    /// Whether to prompt for a password.
-    pub password: bool,
-    /// The output format; `None` for an unknown format name, which prints nothing.
-    pub format: Option<Format>,
-    /// The column delimiter.
-    pub delimiter: String,
-    /// The repeat interval; `None` runs the query once.
-    pub every: Option<Duration>,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// Output format (pretty, tsv, json, yaml)
+    #[arg(long, value_name = "TEXT", default_value = "tsv")]
+    format: String,
+    /// Execute the SQL commands from this file. Use - for stdin
+    #[arg(short, long, value_name = "FILENAME", value_hint = clap::ValueHint::FilePath)]
+    file: Option<PathBuf>,
+    /// Force password prompt
+    #[arg(long)]
+    password: bool,
+    /// Database user name
+    #[arg(short = 'U', long, value_name = "TEXT")]
+    username: Option<String>,
+    #[command(flatten)]
+    watch: Watch,
+    /// Query any member with this role
+    #[arg(short, long, value_enum)]
+    role: Option<Role>,
+    /// Query a specific member
+    #[arg(short, long, value_name = "TEXT")]
+    member: Option<String>,
+    /// The column delimiter
+    #[arg(long, value_name = "TEXT", default_value = "\t")]
+    delimiter: String,
+    /// The SQL commands to execute
+    #[arg(short, long, value_name = "TEXT")]
+    command: Option<String>,
+    /// Database name to connect to
+    #[arg(short, long, value_name = "TEXT")]
+    dbname: Option<String>,
 }
 
 /// Runs the query and prints the rows. Connection and server errors are printed as a row.
@@ -55,21 +62,24 @@ pub struct Options {
 /// # Errors
 ///
 /// The options contradict each other, or the cluster cannot be read.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let statements = statements(context, &options).await?;
     let password = if options.password { Some(Secret::new(context.console.ask_secret("Password").await?)) } else { None };
-    let login = Login { user: options.username.clone(), password, dbname: options.dbname.clone() };
-    let groups = context.load_groups(&context.open(&options.target).await?).await?;
+    let given = |name: &Option<String>| name.clone().filter(|name| !name.is_empty());
+    let login = Login { user: given(&options.username), password, dbname: given(&options.dbname) };
+    // Any format name is accepted; an unknown one prints nothing.
+    let format = FormatArg::from_str(&options.format, false).ok().map(Format::from);
+    let groups = context.load_groups(&context.open(&options.cluster.target()).await?).await?;
     loop {
         let started = Instant::now();
         let listing = run_once(context, &groups, &options, &login, &statements).await?;
-        let text = match options.format {
+        let text = match format {
             Some(Format::Tsv) => listing.separated_by(&options.delimiter),
             Some(format) => listing.render(format, EmptyValues::Kept),
             None => String::new(),
         };
         context.console.write(&text)?;
-        let Some(every) = options.every else { return Ok(()) };
+        let Some(every) = options.watch.interval() else { return Ok(()) };
         next_round(started, every).await;
     }
 }
@@ -81,7 +91,12 @@ async fn statements(context: &mut Context, options: &Options) -> Result<String, 
         (None, Some(command)) => Ok(command.clone()),
         (Some(file), None) => {
             let text = if file.as_os_str() == "-" { context.console.rest_of_input().await } else { tokio::fs::read_to_string(file).await };
-            text.map_err(|error| usage::unreadable_file(&context.program, context.command, "'--file' / '-f'", file, &error))
+            text.map_err(|error| {
+                // Strip the OS error number that Rust appends.
+                let reason = error.to_string();
+                let reason = reason.split(" (os error").next().unwrap_or_default();
+                Failure::Misuse(format!("Invalid value for '--file' / '-f': '{}': {reason}", file.display()))
+            })
         }
     }
 }

@@ -3,47 +3,47 @@
 use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::control::Reloaded;
+use crate::control::requests::loop_wait;
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
-use crate::ctl::render::summary;
-use crate::ctl::target::{Role, Target};
+use crate::ctl::options::{RequiredCluster, Role};
 
-/// The options of the command.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// The member names; empty means all members.
-    pub members: Vec<String>,
-    /// Only members of this role.
-    pub role: Role,
-    /// Skip all prompts.
-    pub force: bool,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: RequiredCluster,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    members: Vec<String>,
+    /// Reload only members with this role
+    #[arg(short, long, value_enum, default_value = "any")]
+    role: Role,
+    /// Wait for the result, and fail if a member cannot apply its files
+    #[arg(long)]
+    wait: bool,
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    force: bool,
 }
 
 /// Asks each member to reload.
 ///
 /// # Errors
 ///
-/// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    run_or_wait(context, options, false).await
-}
-
-/// Like [`run`]. With `wait`, the agents report the result, and every rejection is an error.
-pub(crate) async fn run_or_wait(context: &mut Context, options: Options, wait: bool) -> Result<(), Failure> {
-    let cluster = context.open(&options.target).await?;
+/// No member matches, the prompt is declined, or a member is unreachable. Rejections are errors only with `--wait`.
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let cluster = context.open(&options.cluster.target()).await?;
     let groups = context.load_groups(&cluster).await?;
     let Options { members: names, role, force, .. } = &options;
     let wanted = Wanted { names, role: *role, force: *force, action: Action::Reload };
     let chosen = members::select(context, &cluster, &groups, wanted).await?;
     members::confirm(context, &chosen, options.force, Action::Reload).await?;
 
-    let loop_wait = summary::loop_wait(&groups.first());
+    let (loop_wait, wait) = (loop_wait(&groups.first()), options.wait);
     let mut failures = MemberFailures::default();
     for member in chosen {
         let name = member.name.as_str();
-        match context.on(&cluster).reload(&member, wait).await {
+        match cluster.request_reload(&member, wait).await {
             Ok(Reloaded::Applied) if wait => context.console.line(format!("Success: reload for member {name}"))?,
             Ok(Reloaded::Applied) => context.console.line(format!("No changes to apply on member {name}"))?,
             Ok(Reloaded::Scheduled) => {

@@ -2,20 +2,19 @@
 
 use crate::console::failure::Failure;
 use crate::ctl::context::Context;
+use crate::ctl::groups::Groups;
+use crate::ctl::options::{OutputFormat, RequiredCluster};
 use crate::ctl::render::member_table::{self, Shown};
-use crate::ctl::render::output::Format;
-use crate::ctl::target::Target;
 
 /// The exact confirmation phrase.
 const CONFIRMATION: &str = "Yes I am aware";
 
-/// The options of the command.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// The format of the member table.
-    pub format: Format,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: RequiredCluster,
+    #[command(flatten)]
+    format: OutputFormat,
 }
 
 /// Deletes the cluster after three prompts, which cannot be skipped.
@@ -23,14 +22,14 @@ pub struct Options {
 /// # Errors
 ///
 /// An answer is wrong, or the store cannot be used.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    if context.settings.citus && options.target.group.is_none() {
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    if context.settings.citus && options.cluster.group.group.is_none() {
         return Err(Failure::error("For Citus clusters the --group must me specified"));
     }
-    let cluster = context.open(&options.target).await?;
-    let view = cluster.load().await?;
-    let shown = Shown { name: &cluster.name, extended: false, format: options.format };
-    context.console.write(&member_table::render(&cluster.seen(&view), shown))?;
+    let cluster = context.open(&options.cluster.target()).await?;
+    let view = cluster.view().await?;
+    let shown = Shown { name: &cluster.name, extended: false, format: options.format.chosen(), site: None };
+    context.console.write(&member_table::render(&Groups::one(cluster.group, view.clone()), shown))?;
 
     let name = context.console.ask("Please confirm the cluster name to remove", None).await?;
     if name != cluster.name {
@@ -46,5 +45,5 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
             return Err(Failure::error("You did not specify the current leader of the cluster"));
         }
     }
-    cluster.dcs.delete_cluster(cluster.deadline()).await.map_err(|error| cluster.unusable(&error))
+    Ok(cluster.remove_cluster().await?)
 }

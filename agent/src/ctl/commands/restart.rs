@@ -1,44 +1,51 @@
 //! `restart`: restarts PostgreSQL, immediately or at a scheduled time.
 
-pub(crate) mod rolling;
+mod rolling;
 
 use dcs_core::model::{ClusterView, Member, ScheduledTime};
-use http::Method;
 
 use super::MemberFailures;
 use crate::console::failure::Failure;
 use crate::control::members::version_number;
-use crate::control::session::Session;
 use crate::control::{Error, Restart};
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
-use crate::ctl::preparation;
+use crate::ctl::options::{RequiredCluster, Role};
 use crate::ctl::render::summary;
-use crate::ctl::target::{Role, Target};
 use crate::ctl::time::Spaced;
 use crate::ctl::zones;
 
-/// The options of the command.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// The member names; empty means all members.
-    pub members: Vec<String>,
-    /// Only members of this role.
-    pub role: Role,
-    /// Restart only one of the selected members, chosen at random.
-    pub any: bool,
-    /// The scheduled time; `now` or an empty string means immediately.
-    pub scheduled: Option<String>,
-    /// Restart only if the PostgreSQL version is older than this.
-    pub pg_version: Option<String>,
-    /// Restart only if a restart is pending.
-    pub pending: bool,
-    /// The restart timeout, as given on the command line.
-    pub timeout: Option<String>,
-    /// Skip all prompts.
-    pub force: bool,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: RequiredCluster,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    members: Vec<String>,
+    /// Restart only members with this role
+    #[arg(short, long, value_enum, default_value = "any")]
+    role: Role,
+    /// Restart a single member only
+    #[arg(long)]
+    any: bool,
+    /// Timestamp of a scheduled restart in unambiguous format (e.g. ISO 8601)
+    #[arg(long, value_name = "TEXT")]
+    scheduled: Option<String>,
+    /// Restart if the PostgreSQL version is less than provided (e.g. 9.5.2)
+    #[arg(long, value_name = "TEXT")]
+    pg_version: Option<String>,
+    /// Restart if pending
+    #[arg(long)]
+    pending: bool,
+    /// Return error and fail over if necessary when restarting takes longer than this
+    #[arg(long, value_name = "TEXT")]
+    timeout: Option<String>,
+    /// Restart one member at a time, wait for each to catch up, and move the primary by a switchover
+    #[arg(long, conflicts_with_all = ["members", "role", "any", "scheduled"])]
+    rolling: bool,
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    force: bool,
 }
 
 /// Asks each member to restart, one after the other.
@@ -46,8 +53,11 @@ pub struct Options {
 /// # Errors
 ///
 /// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let cluster = context.open(&options.target).await?;
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    if options.rolling {
+        return rolling::run(context, options).await;
+    }
+    let cluster = context.open(&options.cluster.target()).await?;
     let groups = context.load_groups(&cluster).await?;
     let Options { members: names, role, force, .. } = &options;
     let wanted = Wanted { names, role: *role, force: *force, action: Action::Restart };
@@ -72,20 +82,18 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let mut failures = MemberFailures::default();
     for member in chosen {
         let name = member.name.as_str();
-        if at.is_some() && options.force && member.record.scheduled_restart.is_some() {
-            let action = "flush scheduled restart";
-            match context.call(&member, Method::DELETE, Some("restart"), None).await {
-                Ok(response) if response.status < 400 => {}
-                Ok(response) => failures.report(context, action, name, &response.into())?,
-                Err(reason) => {
-                    failures.fail(context, action, name, &reason)?;
-                    continue;
-                }
+        if at.is_some()
+            && options.force
+            && member.record.scheduled_restart.is_some()
+            && let Err(error) = cluster.flush_restart(&member).await
+        {
+            failures.report(context, "flush scheduled restart", name, &error)?;
+            if error.status.is_none() {
+                continue;
             }
         }
-        let session = Session { cluster: &cluster, agents: &*context.agents, limit: None };
-        let (response, _) =
-            preparation::with_progress(&mut context.console, session, Some(&member), session.request_restart(&member, &restart, at)).await;
+        let request = cluster.request_restart(&member, &restart, at);
+        let response = cluster.during_stop(Some(&member), request, |preparation| context.console.progress(&preparation.to_string())).await;
         match response {
             Ok(response) => {
                 context

@@ -5,13 +5,12 @@ use serde_json::Value;
 use crate::config::yaml;
 use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::target::Target;
+use crate::ctl::options::OptionalCluster;
 
-/// The options of the command.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: OptionalCluster,
 }
 
 /// Prints the configuration as YAML, followed by an empty line. Prints nothing if the cluster has no configuration.
@@ -19,8 +18,8 @@ pub struct Options {
 /// # Errors
 ///
 /// The cluster cannot be read.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let view = context.open_one(&options.target).await?.load().await?;
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let view = context.open_one(&options.cluster.target_in_configured_group()).await?.view().await?;
     match view.config {
         Some(config) => context.console.line(yaml::block(&Value::Object(config.data.unwrap_or_default()))),
         None => Ok(()),

@@ -2,41 +2,43 @@
 
 use crate::console::failure::Failure;
 use crate::control::Error;
-use crate::control::session::Session;
-use crate::control::stop_start::Run;
-use crate::ctl::context::{Cluster, Context};
-use crate::ctl::target::Target;
+use crate::ctl::context::Context;
+use crate::ctl::options::RequiredCluster;
 
-pub(crate) async fn stop(context: &mut Context, target: &Target, force: bool) -> Result<(), Failure> {
-    let cluster = context.open_one(target).await?;
-    let view = cluster.existing_view().await?;
-    context.show_members(&cluster, &cluster.seen(&view))?;
-    let question = format!("Are you sure you want to stop PostgreSQL on all members of {}?", cluster.name);
-    if !force && !context.console.confirm(&question).await? {
-        return Err(Failure::error("Aborted stop"));
-    }
-    print_steps(context, &cluster, async |mut run| run.stop().await).await
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: RequiredCluster,
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    force: bool,
 }
 
-pub(crate) async fn start(context: &mut Context, target: &Target) -> Result<(), Failure> {
-    let cluster = context.open_one(target).await?;
-    print_steps(context, &cluster, async |mut run| run.start().await).await
+pub(crate) async fn stop(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let cluster = context.open_one(&options.cluster.target()).await?;
+    let view = cluster.existing_view().await?;
+    context.show_view(&cluster, &view)?;
+    let question = format!("Are you sure you want to stop PostgreSQL on all members of {}?", cluster.name);
+    if !options.force && !context.console.confirm(&question).await? {
+        return Err(Failure::error("Aborted stop"));
+    }
+    print_steps(context, async |print| cluster.stop(print).await).await
+}
+
+pub(crate) async fn start(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let cluster = context.open_one(&options.cluster.target()).await?;
+    print_steps(context, async |print| cluster.start(print).await).await
 }
 
 /// Runs `steps` and prints their progress. A write error is returned only at the end, so that the cluster is not left half stopped.
-async fn print_steps(
-    context: &mut Context,
-    cluster: &Cluster,
-    steps: impl AsyncFnOnce(Run<'_>) -> Result<(), Error>,
-) -> Result<(), Failure> {
-    let Context { console, time, agents, .. } = context;
+async fn print_steps(context: &mut Context, steps: impl AsyncFnOnce(&mut dyn FnMut(&str)) -> Result<(), Error>) -> Result<(), Failure> {
+    let Context { console, time, .. } = context;
     let mut printed = Ok(());
     let mut print = |line: &str| {
         if printed.is_ok() {
             printed = console.line(format!("{} {line}", time.event()));
         }
     };
-    let session = Session { cluster, agents: &**agents, limit: None };
-    steps(Run::new(session, &mut print)).await.map_err(|error| Failure::error(error.message))?;
+    steps(&mut print).await.map_err(|error| Failure::error(error.message))?;
     printed
 }

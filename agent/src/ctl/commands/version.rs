@@ -1,28 +1,32 @@
 //! `version`: prints the version of `quoratectl`, and of agents and their PostgreSQL.
 
 use dcs_core::model::Member;
-use ha_engine::decide::member::COMPATIBLE_VERSION;
-use http::Method;
+use ha_engine::decide::COMPATIBLE_VERSION;
 use serde_json::Value;
 
 use crate::console::failure::Failure;
-use crate::ctl::agents::Unreachable;
+use crate::control::Client;
 use crate::ctl::context::Context;
 use crate::ctl::members;
-use crate::ctl::target::{Role, Target};
+use crate::ctl::options::{Group, Role, Target};
 use crate::format::python;
 
-/// The options of the command.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The invoked program name.
-    pub program: String,
-    /// The cluster whose agents are queried, if any.
-    pub cluster: Option<String>,
-    /// The Citus group.
-    pub group: Option<u32>,
-    /// The member names; empty means all members.
-    pub members: Vec<String>,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The cluster whose agents are queried
+    #[arg(value_name = "CLUSTER_NAME")]
+    cluster: Option<String>,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    members: Vec<String>,
+    #[command(flatten)]
+    group: Group,
+}
+
+impl Options {
+    pub(super) fn needs_store(&self) -> bool {
+        self.cluster.is_some()
+    }
 }
 
 /// Prints the versions.
@@ -30,8 +34,8 @@ pub struct Options {
 /// # Errors
 ///
 /// The cluster cannot be read. An unreachable agent is reported on its output line and is not an error.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let own_version = match options.program.as_str() {
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let own_version = match context.program.as_str() {
         "patronictl" => format!("patronictl version {COMPATIBLE_VERSION}"),
         _ => format!("quoratectl version {}", env!("CARGO_PKG_VERSION")),
     };
@@ -39,14 +43,15 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let Some(cluster) = options.cluster else { return Ok(()) };
     context.console.line("")?;
 
-    let target = Target { cluster: Some(cluster), group: options.group, group_from_configuration: false };
-    let groups = context.load_groups(&context.open(&target).await?).await?;
+    let target = Target { cluster: Some(cluster), group: options.group.group, group_from_configuration: false };
+    let cluster = context.open(&target).await?;
+    let groups = context.load_groups(&cluster).await?;
     let is_selected = |member: &Member| {
         let named = options.members.is_empty() || options.members.iter().any(|name| member.name == name.as_str());
         named && member.record.api_url.is_some()
     };
     for member in members::of_role_anywhere(&groups, Role::Any).into_iter().filter(is_selected) {
-        match versions(context, &member).await {
+        match versions(&cluster, &member).await {
             Ok(versions) => context.console.line(format!("{}: {versions}", member.name))?,
             Err(reason) => context.console.refusal(format!("{}: failed to get version: {reason}", member.name))?,
         }
@@ -54,9 +59,9 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     Ok(())
 }
 
-async fn versions(context: &Context, member: &Member) -> Result<String, Unreachable> {
-    let response = context.call(member, Method::GET, None, None).await?;
-    let status: Value = serde_json::from_str(&response.text).map_err(|error| Unreachable(format!("its response is not JSON ({error})")))?;
+async fn versions(cluster: &Client, member: &Member) -> Result<String, String> {
+    let response = cluster.published_status(member).await.map_err(|error| error.message)?;
+    let status: Value = serde_json::from_str(&response.text).map_err(|error| format!("its response is not JSON ({error})"))?;
     let agent = python::text(status.pointer("/patroni/version").unwrap_or(&Value::Null));
     let server = status.get("server_version").and_then(Value::as_u64).filter(|version| *version > 0);
     Ok(match server {

@@ -13,9 +13,9 @@ use crate::control::journal;
 use crate::ctl::context::Context;
 use crate::ctl::members;
 use crate::ctl::most_wal::Comparison;
+use crate::ctl::options::{OptionalCluster, OutputFormat, Role, Target};
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
-use crate::ctl::target::{Role, Target};
 use crate::ctl::time::LocalTime;
 use crate::ctl::zones;
 use crate::format::python;
@@ -25,19 +25,21 @@ const DEFAULT_LIMIT: usize = 50;
 /// A limit that exceeds the size of any member's journal.
 const NO_LIMIT: usize = 1_000_000;
 
-/// The options of the command.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The cluster.
-    pub target: Target,
-    /// Only entries since this timestamp or duration ago.
-    pub since: Option<String>,
-    /// The member names; empty means all members.
-    pub members: Vec<String>,
-    /// The maximum number of entries; the newest are kept.
-    pub limit: Option<usize>,
-    /// The output format.
-    pub format: Format,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// Show only entries since this time: a timestamp in unambiguous format (e.g. ISO 8601), or a duration (e.g. 10min)
+    #[arg(long, value_name = "TEXT")]
+    since: Option<String>,
+    /// Show only entries from this member. Can be specified multiple times
+    #[arg(short, long, value_name = "TEXT")]
+    member: Vec<String>,
+    /// Show at most this many of the newest entries; 50 by default, all if --since is given
+    #[arg(short = 'n', long, value_name = "INTEGER")]
+    limit: Option<usize>,
+    #[command(flatten)]
+    format: OutputFormat,
 }
 
 /// An entry of a member's journal.
@@ -52,19 +54,20 @@ struct MemberEntry {
 /// # Errors
 ///
 /// Neither the store nor the local agent lists the members, or no member returns a journal.
-pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let scope = context.cluster_name(&options.target)?;
+pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let (target, format) = (options.cluster.target_in_configured_group(), options.format.chosen());
+    let scope = context.cluster_name(&target)?;
     let since = match &options.since {
-        Some(text) => Some(point_in_time(context, &options.target, &scope, text).await?),
+        Some(text) => Some(point_in_time(context, &target, &scope, text).await?),
         None => None,
     };
-    let view = find_cluster(context, &options.target, &scope).await?;
+    let view = find_cluster(context, &target, &scope).await?;
     let mut selected = members::of_role(&view, Role::Any);
     selected.sort_by(|left, right| left.name.cmp(&right.name));
-    if let Some(unknown) = options.members.iter().find(|name| selected.iter().all(|member| member.name != name.as_str())) {
+    if let Some(unknown) = options.member.iter().find(|name| selected.iter().all(|member| member.name != name.as_str())) {
         return Err(Failure::error(format!("{unknown} is not a member of cluster")));
     }
-    selected.retain(|member| options.members.is_empty() || options.members.iter().any(|name| member.name == name.as_str()));
+    selected.retain(|member| options.member.is_empty() || options.member.iter().any(|name| member.name == name.as_str()));
     let endpoint = match since {
         Some(since) => format!("journal?limit={NO_LIMIT}&since={since}"),
         None => format!("journal?limit={NO_LIMIT}"),
@@ -89,7 +92,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     if responded == 0 {
         return Err(Failure::error("no member returned a journal"));
     }
-    if needs_new_leader && matches!(options.format, Format::Pretty | Format::Topology) {
+    if needs_new_leader && matches!(format, Format::Pretty | Format::Topology) {
         health_lines.extend(Comparison::of(&*context.agents, &scope, &view).await.advice().map(|line| line + "\n"));
     }
     // The sort is stable, so a member's entries with equal times keep their order.
@@ -97,7 +100,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let limit = options.limit.unwrap_or(if since.is_some() { NO_LIMIT } else { DEFAULT_LIMIT });
     let older = entries.len().saturating_sub(limit);
     let entries = entries.split_off(older);
-    let text = match options.format {
+    let text = match format {
         Format::Pretty | Format::Topology => pretty(&entries, older, &context.time) + &health_lines,
         Format::Json => format!("{}\n", python::json(&data(&entries))),
         Format::Yaml => format!("{}\n", yaml::block(&data(&entries))),
@@ -120,7 +123,7 @@ async fn point_in_time(context: &mut Context, target: &Target, scope: &str, text
 
 /// Reads the cluster from the store. If that fails, returns a view with only the members that the local agent last saw.
 async fn find_cluster(context: &Context, target: &Target, scope: &str) -> Result<ClusterView, Failure> {
-    let failure = match async { context.open_one(target).await?.load().await }.await {
+    let failure = match context.view(target).await {
         Ok(view) => return Ok(view),
         Err(failure) => failure,
     };

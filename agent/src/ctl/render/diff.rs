@@ -3,7 +3,7 @@
 use similar::TextDiff;
 
 /// Returns a unified diff with three lines of context and no file names in its header.
-pub fn unified(before: &str, after: &str) -> String {
+pub(crate) fn unified(before: &str, after: &str) -> String {
     let (before, after) = (with_final_newline(before), with_final_newline(after));
     let diff = TextDiff::from_lines(before.as_str(), after.as_str());
     let body = diff.unified_diff().context_radius(3).to_string();
@@ -16,7 +16,7 @@ fn with_final_newline(text: &str) -> String {
 }
 
 /// Colors a diff for a terminal: added lines green, removed lines red, hunk headers cyan and the file header yellow.
-pub fn coloured(diff: &str) -> String {
+pub(crate) fn coloured(diff: &str) -> String {
     let paint = |line: &str| match line.as_bytes().first() {
         _ if line.starts_with("--- ") || line.starts_with("+++ ") => format!("\x1b[33m{line}\x1b[0m\n"),
         Some(b'+') => format!("\x1b[32m{line}\x1b[0m\n"),

@@ -18,13 +18,15 @@ const MAX_CHANGE_LENGTH: usize = 50;
 
 /// The display options of the member table.
 #[derive(Clone, Copy, Debug)]
-pub struct Shown<'a> {
+pub(crate) struct Shown<'a> {
     /// The cluster's name.
     pub name: &'a str,
     /// Whether restarts and tags are shown even if there are none.
     pub extended: bool,
     /// The output format.
     pub format: Format,
+    /// Limits the table to the members of this site.
+    pub site: Option<&'a str>,
 }
 
 /// A column of the member table.
@@ -84,12 +86,8 @@ impl Field {
 }
 
 /// Renders the member table of one cluster, including its footer.
-pub fn render(groups: &Groups, shown: Shown<'_>) -> String {
-    render_site(groups, shown, None)
-}
-
-/// Like [`render`], with only the members of `site` if one is given.
-pub(crate) fn render_site(groups: &Groups, shown: Shown<'_>, site: Option<&str>) -> String {
+pub(crate) fn render(groups: &Groups, shown: Shown<'_>) -> String {
+    let site = shown.site;
     let site_of = |group: u32, member: &MemberSummary| groups.views.get(&group)?.member(&member.name.as_str().into())?.record.site();
     let mut summaries: Vec<(u32, Summary)> = groups.views.iter().map(|(group, view)| (*group, Summary::of(view))).collect();
     for (group, summary) in &mut summaries {

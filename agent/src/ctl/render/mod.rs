@@ -1,8 +1,8 @@
 //! Tables, trees and diffs that `quoratectl` prints.
 
-pub mod diff;
-pub mod member_table;
-pub mod output;
-pub mod summary;
-pub mod table;
-pub mod topology;
+pub(super) mod diff;
+pub(super) mod member_table;
+pub(super) mod output;
+pub(super) mod summary;
+pub(super) mod table;
+pub(super) mod topology;

@@ -10,7 +10,7 @@ use crate::format::python;
 
 /// The output format of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// A table.
     #[default]
     Pretty,
@@ -26,14 +26,14 @@ pub enum Format {
 
 impl Format {
     /// Whether this is a human-readable table, with a title and a footer.
-    pub fn is_drawn(self) -> bool {
+    pub(crate) fn is_drawn(self) -> bool {
         matches!(self, Self::Pretty | Self::Topology)
     }
 }
 
 /// Whether empty strings appear in JSON and YAML.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EmptyValues {
+pub(crate) enum EmptyValues {
     /// Empty strings are printed.
     Kept,
     /// Empty strings and their keys are omitted.
@@ -42,7 +42,7 @@ pub enum EmptyValues {
 
 /// Rows of values with column headings.
 #[derive(Clone, Debug, Default)]
-pub struct Listing {
+pub(crate) struct Listing {
     /// The title of a drawn table.
     pub title: String,
     /// Headings and their alignment. If empty, no header is printed.
@@ -53,7 +53,7 @@ pub struct Listing {
 
 impl Listing {
     /// Renders the listing as text that ends in a newline.
-    pub fn render(&self, format: Format, empty: EmptyValues) -> String {
+    pub(crate) fn render(&self, format: Format, empty: EmptyValues) -> String {
         match format {
             Format::Pretty | Format::Topology => self.draw(),
             Format::Tsv => self.separated_by("\t"),
@@ -75,7 +75,7 @@ impl Listing {
     }
 
     /// Renders a heading line and one line per row, with `delimiter` between the values.
-    pub fn separated_by(&self, delimiter: &str) -> String {
+    pub(crate) fn separated_by(&self, delimiter: &str) -> String {
         let mut text = String::new();
         if !self.columns.is_empty() {
             text.push_str(&self.columns.iter().map(|(heading, _)| &**heading).collect::<Vec<_>>().join(delimiter));

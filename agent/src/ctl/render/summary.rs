@@ -4,14 +4,13 @@ use dcs_core::model::ClusterView;
 use ha_engine::settings::GlobalConfig;
 use serde_json::{Map, Value};
 
-pub use crate::control::session::loop_wait;
 use crate::format::cluster_json::{Modes, cluster_json};
 use crate::format::python;
 use crate::format::status_json::config_of;
 
 /// The displayed state of one cluster, or of one group of a Citus cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Summary {
+pub(crate) struct Summary {
     /// The members, sorted by name.
     pub members: Vec<MemberSummary>,
     /// Whether the cluster is in maintenance mode.
@@ -22,7 +21,7 @@ pub struct Summary {
 
 /// A scheduled switchover.
 #[derive(Clone, Debug)]
-pub struct PlannedSwitchover {
+pub(crate) struct PlannedSwitchover {
     /// The scheduled time in ISO 8601.
     pub at: String,
     /// The node to step down, if named.
@@ -33,7 +32,7 @@ pub struct PlannedSwitchover {
 
 /// A WAL position and its lag behind the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub(crate) struct Place {
     /// The position in PostgreSQL's LSN format.
     pub lsn: String,
     /// The lag behind the leader's last known position, in bytes.
@@ -42,7 +41,7 @@ pub struct Place {
 
 /// The displayed state of one member.
 #[derive(Clone, Debug)]
-pub struct MemberSummary {
+pub(crate) struct MemberSummary {
     /// The member's name.
     pub name: String,
     /// The role: `leader`, `standby_leader`, `sync_standby`, `quorum_standby` or `replica`.
@@ -67,7 +66,7 @@ pub struct MemberSummary {
 
 /// A parameter change that requires a restart.
 #[derive(Clone, Debug)]
-pub struct Change {
+pub(crate) struct Change {
     /// The parameter's name.
     pub name: String,
     /// The current value.
@@ -78,7 +77,7 @@ pub struct Change {
 
 /// The WAL positions that a standby publishes.
 #[derive(Clone, Debug, Default)]
-pub struct Positions {
+pub(crate) struct Positions {
     /// The received position.
     pub receive: Option<Place>,
     /// The replayed position.
@@ -89,7 +88,7 @@ pub struct Positions {
 
 impl Summary {
     /// Builds the summary of `view`.
-    pub fn of(view: &ClusterView) -> Self {
+    pub(crate) fn of(view: &ClusterView) -> Self {
         let cluster = cluster_json(view, Modes::of_view(view, Modes::default()));
         let members = cluster.get("members").and_then(Value::as_array);
         let switchover = cluster.get("scheduled_switchover").and_then(Value::as_object);
@@ -107,12 +106,12 @@ impl Summary {
 
 impl MemberSummary {
     /// Whether the member holds the leader lock.
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         matches!(self.role.as_str(), "leader" | "standby_leader")
     }
 
     /// Returns the upstream member named by the `replicatefrom` tag.
-    pub fn replicate_from(&self) -> Option<&str> {
+    pub(crate) fn replicate_from(&self) -> Option<&str> {
         self.tags.get("replicatefrom").and_then(Value::as_str)
     }
 
@@ -147,6 +146,6 @@ fn text(object: &Map<String, Value>, key: &str) -> Option<String> {
 }
 
 /// Returns the cluster-wide settings. If the configuration's timings are invalid, returns the defaults with its modes.
-pub fn modes(view: &ClusterView) -> GlobalConfig {
+pub(crate) fn modes(view: &ClusterView) -> GlobalConfig {
     config_of(view)
 }

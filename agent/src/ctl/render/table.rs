@@ -14,7 +14,7 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 /// The alignment of a column and its heading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Align {
+pub(crate) enum Align {
     /// Left-aligned, for text.
     Left,
     /// Right-aligned, for numbers and WAL positions.
@@ -23,7 +23,7 @@ pub enum Align {
 
 /// One column of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Column {
+pub(crate) struct Column {
     /// The heading.
     pub heading: String,
     /// The alignment.
@@ -32,7 +32,7 @@ pub struct Column {
 
 /// A table to draw. If any cell has several lines, a horizontal rule follows every row.
 #[derive(Clone, Debug, Default)]
-pub struct Table {
+pub(crate) struct Table {
     /// The title, which overwrites the top border from its second character.
     pub title: String,
     /// The columns.
@@ -43,7 +43,7 @@ pub struct Table {
 
 impl Table {
     /// Draws the table as text that ends in a newline.
-    pub fn draw(&self) -> String {
+    pub(crate) fn draw(&self) -> String {
         let widths = self.widths();
         let rule = rule(&widths);
         let between_rows = self.rows.iter().flatten().any(|cell| cell.contains('\n'));

@@ -8,7 +8,7 @@ use super::summary::MemberSummary;
 ///
 /// The leader is the root. A member's parent is the replica named by its `replicatefrom` tag, or else the leader. Members in a cycle are
 /// attached to the leader, so that all are shown.
-pub fn arrange(members: Vec<MemberSummary>) -> Vec<MemberSummary> {
+pub(crate) fn arrange(members: Vec<MemberSummary>) -> Vec<MemberSummary> {
     let parents = parents(&members);
     let mut children: BTreeMap<Option<String>, Vec<MemberSummary>> = BTreeMap::new();
     let mut arranged = Vec::with_capacity(members.len());

@@ -2,9 +2,10 @@ use std::ffi::OsString;
 use std::fs;
 use std::time::Duration;
 
-use super::{Settings, load};
+use super::load;
 use crate::config::Environment;
-use crate::ctl::target::Global;
+use crate::control::settings::Settings;
+use crate::ctl::options::Global;
 
 fn environment(variables: &[(&str, &str)]) -> Environment {
     Environment::read(variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))))
@@ -21,7 +22,8 @@ fn file(text: &str) -> (tempfile::TempDir, Global) {
 #[test]
 fn agent_config_is_accepted_and_variables_override_it() {
     let (_directory, global) = file("scope: demo\nretry_timeout: 5\netcd3:\n  hosts: [a:2379, b:2379]\npostgresql: nonsense\n");
-    let config = load(&global, environment(&[("PATRONI_SCOPE", "other")])).expect("the configuration loads");
+    let config =
+        load(&crate::builtin_stores(), &global, environment(&[("PATRONI_SCOPE", "other")]), None).expect("the configuration loads");
     let settings = Settings::of(&config);
     assert_eq!(settings.scope.as_deref(), Some("other"));
     assert_eq!(settings.patience(), Duration::from_secs(10));
@@ -33,7 +35,7 @@ fn agent_config_is_accepted_and_variables_override_it() {
 fn missing_config_file_is_an_error() {
     let global = Global { config_file: Some("/nowhere/patroni.yml".into()), ..Global::default() };
     assert_eq!(
-        load(&global, Environment::empty()).map(|_| ()).map_err(|failure| failure.to_string()),
+        load(&crate::builtin_stores(), &global, Environment::empty(), None).map(|_| ()).map_err(|failure| failure.to_string()),
         Err("Provided config file /nowhere/patroni.yml not existing or no read rights. Check the -c/--config-file \
              parameter"
             .to_owned())
@@ -45,7 +47,7 @@ fn missing_config_file_is_an_error() {
 fn dcs_url_overrides_configured_store() {
     let (_directory, mut global) = file("scope: demo\nnamespace: old\nconsul: {host: x}\n");
     global.dcs_url = Some("etcd3://h:2379/ns".to_owned());
-    let config = load(&global, Environment::empty()).expect("the configuration loads");
+    let config = load(&crate::builtin_stores(), &global, Environment::empty(), None).expect("the configuration loads");
     let store = config.store_for_control_tool().expect("a store");
     assert_eq!((store.section, store.namespace.as_deref(), store.scope.as_str()), ("etcd3", Some("/ns"), "demo"));
 }
@@ -53,7 +55,7 @@ fn dcs_url_overrides_configured_store() {
 #[test]
 fn missing_store_error_lists_available_implementations() {
     let (_directory, global) = file("scope: demo\n");
-    let config = load(&global, Environment::empty()).expect("the configuration loads");
+    let config = load(&crate::builtin_stores(), &global, Environment::empty(), None).expect("the configuration loads");
     let failure = config.store_for_control_tool().map(|_| ()).map_err(|error| super::unusable(&error)).expect_err("no store");
     let message = failure.to_string();
     assert!(
@@ -71,7 +73,8 @@ fn citus_is_enabled_only_by_complete_section() {
         ("", &[("PATRONI_CITUS_GROUP", "2")], (false, None)),
     ] {
         let (_directory, global) = file(&format!("scope: demo\n{section}\n"));
-        let settings = Settings::of(&load(&global, environment(variables)).expect("the configuration loads"));
+        let settings =
+            Settings::of(&load(&crate::builtin_stores(), &global, environment(variables), None).expect("the configuration loads"));
         assert_eq!((settings.citus, settings.citus_group), expected, "{section} {variables:?}");
     }
 }
@@ -90,7 +93,7 @@ fn installed_config_is_used_only_as_fallback() {
     }
     let installed = tempfile::tempdir().expect("a temporary directory");
     let scope = |global: &Global, variables: &[(&str, &str)]| {
-        let config = super::load_with(&crate::builtin_stores(), global, environment(variables), Some(installed.path()));
+        let config = load(&crate::builtin_stores(), global, environment(variables), Some(installed.path()));
         config.map(|config| Settings::of(&config).scope.unwrap_or_default()).map_err(|failure| failure.to_string())
     };
     let no_options = Global::default();

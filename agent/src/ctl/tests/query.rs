@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ha_engine::postgres::inquiry::{Answer, Kind, Refusal};
+use ha_engine::postgres::user_query::{Answer, Kind, Refusal};
 use ha_engine::settings::Secret;
 
 use crate::ctl::databases::Outcome;

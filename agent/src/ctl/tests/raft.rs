@@ -1,6 +1,6 @@
 //! Tests of `raft` against real nodes.
 
-use crate::ctl::raft_nodes::configured;
+use crate::control::raft::configured;
 use crate::ctl::testing::{Outcome, Tool};
 use crate::raft::testing::Nodes;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ha_engine::postgres::inquiry::Refusal;
+use ha_engine::postgres::user_query::Refusal;
 use serde_json::{Value, json};
 
 use crate::ctl::databases::Outcome as Rows;
@@ -164,4 +164,17 @@ async fn emergencies_page_quotes_nofailover_error() {
     let tagged = ("members/pg1", r#"{"api_url":"http://pg1:8008/patroni","tags":{"nofailover":true}}"#);
     let refusal = run(&mut demo(&[tagged]).await, FAILOVER).await.error();
     assert!(!refusal.is_empty() && page.contains(&format!("`{refusal}`")), "{refusal}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_agent_refuses_only_releases_before_the_last_one() {
+    let quorate = |version: &str| json!({"state": "running", "quorate": {"version": version}});
+    let patroni = json!({"state": "running", "patroni": {"version": "4.1.0"}});
+    for (status, is_refused) in [(quorate("0.1.2"), true), (quorate("0.1.3"), false), (quorate("0.1.10"), false), (patroni, false)] {
+        let mut tool = demo(&[]).await.agent("GET http://pg2:8008/patroni", 200, &status.to_string()).answering(&["n"]);
+        let outcome = run(&mut tool, "upgrade-agent demo").await;
+        let refusal = "pg2 runs Quorate 0.1.2, which cannot run beside this version\n\nhint: first upgrade every member to 0.1.3";
+        assert!(outcome.error().starts_with(if is_refused { refusal } else { "Aborted upgrade" }), "{status}: {}", outcome.error());
+        assert!(outcome.requests.iter().all(|request| request.starts_with("GET ")), "{:?}", outcome.requests);
+    }
 }

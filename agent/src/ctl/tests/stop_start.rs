@@ -19,7 +19,7 @@ async fn stop_changes_nothing_if_agent_lacks_endpoint() {
     }
     let before = tool.dump_store();
     let outcome = tool.run(&["stop", "demo", "--force"]).await;
-    assert_eq!(outcome.error(), "cannot stop cluster demo: pg2 runs Patroni or an older agent; upgrade it first");
+    assert_eq!(outcome.error(), "cannot stop cluster demo: pg2 runs Patroni; replace it with Quorate first");
     assert!(outcome.requests.iter().all(|request| request.starts_with("GET") || request.ends_with(r#"{"check":true}"#)));
     assert_eq!(tool.dump_store(), before);
 }

@@ -6,17 +6,17 @@ use crate::ctl::testing::{DEMO, Tool};
 
 const WINNER: &str = r#"{"name": "pg1", "scope": "demo", "forgotten": 0, "entries": [
   {"number": 7, "time": "2030-01-01T09:59:00.250Z", "last_time": "2030-01-01T09:59:00.250Z", "count": 1, "rule": "lock.free",
-   "rows": "C21", "outcome": "noticed", "what": "the leader lock is free; pg0 held it before",
+   "outcome": "noticed", "what": "the leader lock is free; pg0 held it before",
    "facts": {"former_leader": "pg0"}, "candidates": []},
   {"number": 8, "time": "2030-01-01T09:59:00.300Z", "last_time": "2030-01-01T09:59:00.300Z", "count": 1, "rule": "race.won",
-   "rows": "U5", "outcome": "changed", "what": "this node took the free leader lock to be promoted",
+   "outcome": "changed", "what": "this node took the free leader lock to be promoted",
    "facts": {"my_position": "0/500"}, "candidates": [
      {"member": "pg0", "reason": "did not answer"},
      {"member": "pg2", "reason": "is behind this node", "position": "0/400", "timeline": 1}]}]}"#;
 
 const LOSER: &str = r#"{"name": "pg2", "scope": "demo", "forgotten": 0, "entries": [
   {"number": 3, "time": "2030-01-01T09:59:00.260Z", "last_time": "2030-01-01T09:59:03.000Z", "count": 4, "rule": "race.behind",
-   "rows": "G5", "outcome": "refused", "what": "this node does not take the free leader lock: pg1 has more WAL",
+   "outcome": "refused", "what": "this node does not take the free leader lock: pg1 has more WAL",
    "facts": {"my_position": "0/400"}, "candidates": []}]}"#;
 
 const ENDPOINT: &str = "journal?limit=1000000";
@@ -42,9 +42,9 @@ async fn entries_are_printed_as_json_yaml_and_tsv() {
     let json: Value = serde_json::from_str(&tool.run(&["why", "demo", "-f", "json"]).await.printed).expect("the output is JSON");
     let order: Vec<_> = json.as_array().into_iter().flatten().map(|entry| (&entry["reported_by"], &entry["rule"])).collect();
     assert_eq!(order, [(&"pg1".into(), &"lock.free".into()), (&"pg2".into(), &"race.behind".into()), (&"pg1".into(), &"race.won".into())]);
-    assert_eq!(json[0]["rows"], "C21");
+    assert_eq!(json[0]["rule"], "lock.free");
     let yaml = tool.run(&["why", "demo", "-f", "yaml"]).await.printed;
-    assert!(yaml.contains("rows: C21\n"), "{yaml}");
+    assert!(yaml.contains("rule: lock.free\n"), "{yaml}");
     let tsv = tool.run(&["why", "demo", "-f", "tsv"]).await.printed;
     assert!(tsv.lines().count() == 4 && tsv.lines().all(|line| line.split('\t').count() == 8), "{tsv}");
 }

@@ -43,13 +43,13 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
         None => c.push(Command::Demote(DemoteKind::Offline)),
     }
     let line = "demoted self because DCS is not accessible and I was a leader";
-    c.note(Record::new(Rule::DemoteStoreLost, line).fact_if("error", c.input.store_error.clone()));
+    c.note(Record::new(Rule::DemoteStoreLost, line).fact_if("error", c.obs.store_error.clone()));
     Ok(line.to_owned())
 }
 
 /// Records an outage that requires no action on this node.
 fn note_outage(c: &mut Cycle<'_>) -> String {
     let what = "the store cannot be reached: this node keeps its state and cannot take part in an election";
-    c.note(Record::new(Rule::StoreLost, what).fact_if("error", c.input.store_error.clone()));
+    c.note(Record::new(Rule::StoreLost, what).fact_if("error", c.obs.store_error.clone()));
     "DCS is not accessible".to_owned()
 }

@@ -22,9 +22,9 @@ impl Outcome {
     }
 }
 
-/// Declares the rules: the meaning (as a doc comment), the name, the legacy identifiers and the outcome.
+/// Declares the rules: the meaning (as a doc comment), the name and the outcome.
 macro_rules! rules {
-    ($($(#[doc = $meaning:literal])+ $rule:ident = $name:literal, $row:literal, $outcome:ident;)*) => {
+    ($($(#[doc = $meaning:literal])+ $rule:ident = $name:literal, $outcome:ident;)*) => {
         /// A rule that leaves records in the journal.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Rule {
@@ -39,13 +39,6 @@ macro_rules! rules {
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$rule => $name,)*
-                }
-            }
-
-            /// Returns the legacy identifiers, kept for compatibility as the JSON field `rows`. May be empty. Use [`Self::name`] instead.
-            pub const fn rows(self) -> &'static str {
-                match self {
-                    $(Self::$rule => $row,)*
                 }
             }
 
@@ -68,216 +61,216 @@ macro_rules! rules {
 
 rules! {
     /// The leader lock is free: its holder released it or did not renew it in time.
-    LockFree = "lock.free", "C21", Noticed;
+    LockFree = "lock.free", Noticed;
     /// The leader lock has a new holder.
-    LockHeld = "lock.held", "C22", Noticed;
+    LockHeld = "lock.held", Noticed;
 
     /// This node took the free leader lock.
-    RaceWon = "race.won", "U5", Changed;
+    RaceWon = "race.won", Changed;
     /// Another node took the free lock first.
-    RaceLost = "race.lost", "U4", Refused;
+    RaceLost = "race.lost", Refused;
     /// The node skips the election: after a failed pre_promote script or promotion, while unhealthy, until members register and report their positions or /initialize exists, or for primary_race_backoff.
-    RaceBackoff = "race.backoff", "Q1", Refused;
+    RaceBackoff = "race.backoff", Refused;
     /// PostgreSQL is still starting.
-    RaceStarting = "race.starting", "Q3", Refused;
+    RaceStarting = "race.starting", Refused;
     /// In maintenance mode a primary of another cluster does not take the lock.
-    RaceForeign = "race.foreign", "Q4", Refused;
+    RaceForeign = "race.foreign", Refused;
     /// Automatic failover is disabled in maintenance mode.
-    RacePaused = "race.paused", "Q7", Refused;
+    RacePaused = "race.paused", Refused;
     /// The node's tags forbid a promotion.
-    RaceNoFailover = "race.nofailover", "Q8", Refused;
+    RaceNoFailover = "race.nofailover", Refused;
     /// The /sync key is damaged, so the synchronous standbys are unknown.
-    RaceSyncDamaged = "race.sync_damaged", "X8", Refused;
+    RaceSyncDamaged = "race.sync_damaged", Refused;
     /// An interrupted rewind has left the node's data inconsistent.
-    RaceHalfRewound = "race.half_rewound", "1.17", Refused;
+    RaceHalfRewound = "race.half_rewound", Refused;
     /// In synchronous mode only nodes listed in the /sync key may take over.
-    RaceNotSynchronous = "race.not_synchronous", "Q9 Q13 K4", Refused;
+    RaceNotSynchronous = "race.not_synchronous", Refused;
     /// The node does not know its own WAL position.
-    RaceNoPosition = "race.no_position", "", Refused;
+    RaceNoPosition = "race.no_position", Refused;
     /// In a synchronous mode, the node has not yet flushed all WAL that it has received.
-    RaceNotOnDisk = "race.not_on_disk", "X24", Refused;
+    RaceNotOnDisk = "race.not_on_disk", Refused;
     /// The node is further behind the last known position of the leader than maximum_lag_on_failover allows.
-    RaceLag = "race.lag", "G1", Refused;
+    RaceLag = "race.lag", Refused;
     /// check_timeline is on, and the node does not know its own timeline.
-    RaceNoTimeline = "race.no_timeline", "G2", Refused;
+    RaceNoTimeline = "race.no_timeline", Refused;
     /// The node is on an older timeline than the cluster, or was promoted manually beside the leader.
-    RaceOldTimeline = "race.old_timeline", "G3 Q5", Refused;
+    RaceOldTimeline = "race.old_timeline", Refused;
     /// Another node reports that it is a primary, or the quorum leader's lease may still be valid.
-    RacePrimaryAlive = "race.primary_alive", "G4", Refused;
+    RacePrimaryAlive = "race.primary_alive", Refused;
     /// Another node that could take over has more WAL.
-    RaceBehind = "race.behind", "G5", Refused;
+    RaceBehind = "race.behind", Refused;
     /// Another node has as much WAL, and is in the preferred site or has a higher failover_priority.
-    RacePriority = "race.priority", "G8", Refused;
+    RacePriority = "race.priority", Refused;
     /// In quorum mode too few voters were seen to have no more WAL than this node; after a store rollback, a member did not answer.
-    RaceNoQuorum = "race.no_quorum", "G9", Refused;
+    RaceNoQuorum = "race.no_quorum", Refused;
     /// In failsafe mode, the node is not listed in the /failsafe key.
-    RaceNotInFailsafe = "race.not_in_failsafe", "Q12", Refused;
+    RaceNotInFailsafe = "race.not_in_failsafe", Refused;
     /// A leader without a lock may still be running, in failsafe mode or on a lease that a store rollback erased.
-    RacePromised = "race.promised", "X20", Refused;
+    RacePromised = "race.promised", Refused;
     /// A request names another candidate.
-    RaceForCandidate = "race.for_candidate", "K3 K5", Refused;
+    RaceForCandidate = "race.for_candidate", Refused;
     /// In maintenance mode a request must name a candidate.
-    RaceNoCandidate = "race.no_candidate", "K7", Refused;
+    RaceNoCandidate = "race.no_candidate", Refused;
     /// This node has stepped down on request, and another node can take over.
-    RaceSteppedDown = "race.stepped_down", "K8", Refused;
+    RaceSteppedDown = "race.stepped_down", Refused;
 
     /// The leader is promoted to primary.
-    Promote = "promote", "E7", Changed;
+    Promote = "promote", Changed;
     /// The promotion waits for the synchronous state, for a timeline reservation, or because this agent did not win the lock.
-    PromotePostponed = "promote.postponed", "E6", Refused;
+    PromotePostponed = "promote.postponed", Refused;
     /// The pre_promote script failed, and the node released the lock.
-    PrePromoteFailed = "promote.script_failed", "E3", Changed;
+    PrePromoteFailed = "promote.script_failed", Changed;
     /// Before the promotion began, the lock was lost, or the store became unreachable while a watchdog was armed.
-    PromoteCancelled = "promote.cancelled", "A3", Changed;
+    PromoteCancelled = "promote.cancelled", Changed;
     /// The store refused to renew the lock before this node became a primary.
-    PromoteWithoutLock = "promote.lock_lost", "H8", Refused;
+    PromoteWithoutLock = "promote.lock_lost", Refused;
 
     /// A primary stops because the store reports that it has lost the lock.
-    DemoteLockLost = "demote.lock_lost", "H7 A4 S1", Changed;
+    DemoteLockLost = "demote.lock_lost", Changed;
     /// In maintenance mode a primary keeps running without the lock.
-    DemotePaused = "demote.paused", "H6 F1", Refused;
+    DemotePaused = "demote.paused", Refused;
     /// A primary stops because it does not hold the lock.
-    DemoteNoLock = "demote.no_lock", "F4", Changed;
+    DemoteNoLock = "demote.no_lock", Changed;
     /// A primary stops because it cannot reach the store to renew its lock.
-    DemoteStoreLost = "demote.store_lost", "D4", Changed;
+    DemoteStoreLost = "demote.store_lost", Changed;
     /// The store is unreachable, all members acknowledged the failsafe request, and the primary keeps running.
-    FailsafeGoesOn = "failsafe.goes_on", "D3", Refused;
+    FailsafeGoesOn = "failsafe.goes_on", Refused;
     /// PostgreSQL was stopped because the lease on the lock was about to end.
-    DemoteLeaseEnded = "demote.lease_ended", "X1", Changed;
+    DemoteLeaseEnded = "demote.lease_ended", Changed;
     /// PostgreSQL has failed, or its start, recovery, promotion or shutdown has missed its deadline.
-    DemoteTooSlow = "demote.too_slow", "A1 S2", Changed;
+    DemoteTooSlow = "demote.too_slow", Changed;
     /// The leader cannot serve and keeps the lock: no other node can take over, or it has handed over recently.
-    DemoteNobodyElse = "demote.nobody_else", "S3", Refused;
+    DemoteNobodyElse = "demote.nobody_else", Refused;
     /// The primary has crashed, primary_start_timeout is 0 or quorate.max_crashes is reached, and another node can take over.
-    DemoteCrashed = "demote.crashed", "R4", Changed;
+    DemoteCrashed = "demote.crashed", Changed;
 
     /// In maintenance mode the node releases the lock because PostgreSQL is not a running primary.
-    ReleaseNotPrimary = "release.not_primary", "H2 R1", Changed;
+    ReleaseNotPrimary = "release.not_primary", Changed;
     /// The node releases the lock because PostgreSQL failed to start, or keeps crashing during promotion.
-    ReleaseStartFailed = "release.start_failed", "P1", Changed;
+    ReleaseStartFailed = "release.start_failed", Changed;
     /// The node releases the lock because its data directory is empty or unreadable.
-    ReleaseNoData = "release.no_data", "C14", Changed;
+    ReleaseNoData = "release.no_data", Changed;
     /// The node releases the lock because it has acknowledged another leader's failsafe request.
-    ReleasePromised = "release.promised", "X20", Changed;
+    ReleasePromised = "release.promised", Changed;
     /// The node releases the lock because its data belongs to another cluster.
-    ReleaseForeign = "release.foreign", "C16", Changed;
+    ReleaseForeign = "release.foreign", Changed;
 
     /// The leader steps down for a requested switchover or failover.
-    RequestAccepted = "request.accepted", "M6", Changed;
+    RequestAccepted = "request.accepted", Changed;
     /// A scheduled switchover is long overdue, or a request may predate a store rollback.
-    RequestStale = "request.stale", "M2", Refused;
+    RequestStale = "request.stale", Refused;
     /// A request names a node that is not the leader.
-    RequestWrongLeader = "request.wrong_leader", "M3", Refused;
+    RequestWrongLeader = "request.wrong_leader", Refused;
     /// A request names the leader as the candidate.
-    RequestAlreadyLeader = "request.already_leader", "M4", Refused;
+    RequestAlreadyLeader = "request.already_leader", Refused;
     /// In maintenance mode a request needs a candidate.
-    RequestPaused = "request.paused", "M5", Refused;
+    RequestPaused = "request.paused", Refused;
     /// No candidate can take over, or a switchover would lose commits.
-    RequestImpossible = "request.impossible", "M7", Refused;
+    RequestImpossible = "request.impossible", Refused;
     /// A request is dropped because its candidate is absent or may lack commits.
-    RequestDropped = "request.dropped", "K2", Refused;
+    RequestDropped = "request.dropped", Refused;
     /// A REST request for a switchover or failover was refused before it reached the leader, or the dynamic configuration has a mistake.
-    RequestRefused = "request.refused", "4.2", Refused;
+    RequestRefused = "request.refused", Refused;
 
     /// The node changes its upstream or its recovery settings.
-    Follow = "follow", "F9 F10", Changed;
+    Follow = "follow", Changed;
     /// The node must compare timeline histories with the leader before it follows.
-    FollowWaits = "follow.waits", "X25", Refused;
+    FollowWaits = "follow.waits", Refused;
     /// PostgreSQL is stopped, and the agent starts it as a standby.
-    StartStandby = "start.standby", "R15", Changed;
+    StartStandby = "start.standby", Changed;
     /// PostgreSQL is stopped on the lock holder, and the agent starts it read-only first.
-    StartReadOnly = "start.read_only", "R11", Changed;
+    StartReadOnly = "start.read_only", Changed;
     /// The primary has crashed or was stopped under its lease, and the agent starts it as a primary.
-    StartPrimary = "start.primary", "R6 X11", Changed;
+    StartPrimary = "start.primary", Changed;
     /// PostgreSQL was not stopped cleanly and recovers in single-user mode first.
-    CrashRecovery = "start.crash_recovery", "R9 W1", Changed;
+    CrashRecovery = "start.crash_recovery", Changed;
     /// PostgreSQL could not be started.
-    StartFailed = "start.failed", "P2", Noticed;
+    StartFailed = "start.failed", Noticed;
 
     /// The node's history has diverged from the leader's.
-    Diverged = "rewind.diverged", "1.17", Noticed;
+    Diverged = "rewind.diverged", Noticed;
     /// The node's history has not diverged from the leader's.
-    SameHistory = "rewind.same_history", "1.17", Noticed;
+    SameHistory = "rewind.same_history", Noticed;
     /// The node is rewound, which discards its WAL after the divergence point.
-    Rewind = "rewind.run", "W2", Changed;
+    Rewind = "rewind.run", Changed;
     /// A rewind waits for the leader's checkpoint after promotion, or for a retry after an attempt that changed nothing.
-    RewindWaits = "rewind.waits", "W2", Refused;
+    RewindWaits = "rewind.waits", Refused;
     /// The node is reinitialized because it has diverged and cannot be rewound.
-    Rebuild = "rewind.rebuild", "W3", Changed;
+    Rebuild = "rewind.rebuild", Changed;
     /// The node has diverged and keeps its data: no setting allows discarding it, or the leader may stem from a store rollback.
-    RewindForbidden = "rewind.forbidden", "W4", Refused;
+    RewindForbidden = "rewind.forbidden", Refused;
     /// A rewind or reinitialization discards WAL that the leader does not have.
-    WalGivenUp = "rewind.wal_given_up", "", Changed;
+    WalGivenUp = "rewind.wal_given_up", Changed;
     /// Diverged WAL could not be saved as configured, so nothing is discarded.
-    WalNotKept = "rewind.wal_not_kept", "", Refused;
+    WalNotKept = "rewind.wal_not_kept", Refused;
     /// A rewind failed or cannot help, and no setting allows reinitialization. The node stays out until it is reinitialized.
-    RewindFailed = "rewind.failed", "1.17", Refused;
+    RewindFailed = "rewind.failed", Refused;
     /// A rewind was interrupted. The node stays stopped until it is rewound or reinitialized.
-    RewindInterrupted = "rewind.interrupted", "1.17", Refused;
+    RewindInterrupted = "rewind.interrupted", Refused;
     /// The data directory is removed after a failed rewind, as configured.
-    RewindRemoved = "rewind.data_removed", "1.17", Changed;
+    RewindRemoved = "rewind.data_removed", Changed;
 
     /// This node bootstraps a new cluster.
-    Bootstrap = "bootstrap", "N2", Changed;
+    Bootstrap = "bootstrap", Changed;
     /// Another node is bootstrapping the cluster.
-    BootstrapElsewhere = "bootstrap.elsewhere", "N3", Refused;
+    BootstrapElsewhere = "bootstrap.elsewhere", Refused;
     /// The bootstrap is complete, and this node is the leader.
-    BootstrapDone = "bootstrap.done", "B4", Changed;
+    BootstrapDone = "bootstrap.done", Changed;
     /// The bootstrap failed.
-    BootstrapFailed = "bootstrap.failed", "B1", Changed;
+    BootstrapFailed = "bootstrap.failed", Changed;
     /// The node has no data and creates a replica.
-    Clone = "clone", "N4 N5", Changed;
+    Clone = "clone", Changed;
     /// The node has no data and no source to clone yet.
-    CloneWaits = "clone.waits", "N6", Refused;
+    CloneWaits = "clone.waits", Refused;
 
     /// The data belongs to another cluster, so the agent exits.
-    ForeignData = "identity.foreign", "C17", Changed;
+    ForeignData = "identity.foreign", Changed;
     /// The system identifier of the data cannot be read.
-    UnreadableIdentity = "identity.unreadable", "C15", Refused;
+    UnreadableIdentity = "identity.unreadable", Refused;
     /// The store has no record of the cluster and this node is a replica, so the agent exits.
-    UnknownCluster = "identity.unknown_cluster", "C18", Changed;
+    UnknownCluster = "identity.unknown_cluster", Changed;
 
     /// The /sync key, which lists the failover candidates in synchronous mode, is changed.
-    SyncKey = "sync.key", "5.5 5.7", Changed;
+    SyncKey = "sync.key", Changed;
     /// synchronous_standby_names, which lists the standbys that commits wait for, is changed.
-    SyncNames = "sync.names", "5.5 5.7", Changed;
+    SyncNames = "sync.names", Changed;
     /// A write of the /sync key failed, a standby has stalled or has an unusable name, or commits cannot reach a second site.
-    SyncRefused = "sync.refused", "5.5", Refused;
+    SyncRefused = "sync.refused", Refused;
     /// The timeline history in the store is updated.
-    HistoryKey = "history.key", "E4", Changed;
+    HistoryKey = "history.key", Changed;
 
     /// The store is unreachable and this node needs no action, or the store was rolled back.
-    StoreLost = "store.lost", "D1 D2", Noticed;
+    StoreLost = "store.lost", Noticed;
     /// The node writes a missing key to the store: the system identifier, the configuration or the leader lock.
-    StoreRepaired = "store.repaired", "C8 C9 C19", Changed;
+    StoreRepaired = "store.repaired", Changed;
     /// Paused WAL replay is resumed.
-    ReplayResumed = "follow.replay_resumed", "F7", Changed;
+    ReplayResumed = "follow.replay_resumed", Changed;
 
     /// A scheduled restart begins.
-    RestartDue = "restart.due", "11.3", Changed;
+    RestartDue = "restart.due", Changed;
     /// A requested restart begins.
-    RestartAsked = "restart.asked", "11.1", Changed;
+    RestartAsked = "restart.asked", Changed;
     /// A restart is refused: its conditions are not met, another task is running, or a rewind has left unusable data.
-    RestartRefused = "restart.refused", "11.1 11.3", Refused;
+    RestartRefused = "restart.refused", Refused;
     /// A restart is dropped because PostgreSQL has restarted since it was scheduled, it is long overdue, or it delays an election.
-    RestartDropped = "restart.dropped", "11.3", Refused;
+    RestartDropped = "restart.dropped", Refused;
     /// A restart was scheduled.
-    RestartScheduled = "restart.scheduled", "11.3", Changed;
+    RestartScheduled = "restart.scheduled", Changed;
     /// A scheduled restart was cancelled on request.
-    RestartCancelled = "restart.cancelled", "11.3", Changed;
+    RestartCancelled = "restart.cancelled", Changed;
     /// The node is reinitialized on request.
-    Reinitialize = "reinitialize", "10", Changed;
+    Reinitialize = "reinitialize", Changed;
     /// A request to reinitialize is refused.
-    ReinitializeRefused = "reinitialize.refused", "10", Refused;
+    ReinitializeRefused = "reinitialize.refused", Refused;
 
     /// A long task has ended.
-    TaskEnded = "task.ended", "1.14", Noticed;
+    TaskEnded = "task.ended", Noticed;
     /// The agent started. The journal has no earlier entries.
-    AgentStarted = "agent.started", "14.1", Noticed;
+    AgentStarted = "agent.started", Noticed;
     /// A task started for which no other rule left a record.
-    Task = "task", "", Changed;
+    Task = "task", Changed;
     /// The health verdict changed, or the agent made a change for which no other rule left a record.
-    Effect = "effect", "", Changed;
+    Effect = "effect", Changed;
 }
 
 #[cfg(test)]

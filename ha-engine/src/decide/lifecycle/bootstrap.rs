@@ -54,7 +54,7 @@ fn explain_wait(c: &mut Cycle<'_>) {
         name: c.me(),
         scope: &c.obs.scope,
         has_bootstrap: c.obs.may_bootstrap,
-        member_file: c.input.member_file.as_deref(),
+        member_file: c.obs.member_file.as_deref(),
         is_nofailover: c.obs.tags.nofailover(),
         is_paused: c.paused(),
     };
@@ -111,7 +111,7 @@ fn bootstrap_or_clone(c: &mut Cycle<'_>) -> Outcome {
     }
     let bootstrap_elsewhere = c.view.initialize.as_deref() == Some("");
     // The restored backup would take the lock of the empty store.
-    let would_recreate_cluster = c.input.member_file.is_some() && c.view.initialize.is_none();
+    let would_recreate_cluster = c.obs.member_file.is_some() && c.view.initialize.is_none();
     if c.obs.has_leaderless_method && !bootstrap_elsewhere && !would_recreate_cluster {
         let task = Task::Clone {
             name: "bootstrap (without leader)".to_owned(),
@@ -137,7 +137,7 @@ fn may_create_cluster(c: &Cycle<'_>) -> bool {
         return false;
     }
     // Clients would commit to an empty database with the passwords and addresses of the former one.
-    if c.input.member_file.is_some() {
+    if c.obs.member_file.is_some() {
         return false;
     }
     // An incomplete base backup proves that a cluster exists, except in a standby cluster, which bootstraps from one.
@@ -154,7 +154,7 @@ fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
         return Some(format!("{} has a data directory", member.name));
     }
     let is_within = |since: Option<Moment>, span: Duration| since.is_some_and(|at| c.now.moment < at + span);
-    if c.input.store_hosts > others().count() + 1 && is_within(c.state.cluster.store_reached_at, REGISTRATION_TIMEOUT) {
+    if c.obs.store_hosts > others().count() + 1 && is_within(c.state.cluster.store_reached_at, REGISTRATION_TIMEOUT) {
         return Some("a Raft partner has not registered yet, and may have data".to_owned());
     }
     let has_seen_leader = c.state.cluster.last_locked_view.as_ref().is_some_and(|view| !view.is_unlocked());

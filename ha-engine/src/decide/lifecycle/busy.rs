@@ -31,7 +31,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             c.push(Command::Demote(DemoteKind::Immediate));
             return Ok(c.note_status(Rule::DemoteTooSlow, "terminated crash recovery because of startup timeout"));
         }
-        if c.input.promotion_waits
+        if c.obs.promotion_waits
             && task.kind == (TaskKind::Promote { pre_promote_pending: true })
             && let Some(line) = leader::yield_to_more_wal(c)?
         {
@@ -43,7 +43,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             c.push(Command::CancelTask);
             return Ok("Demoting self because watchdog could not be activated".to_owned());
         }
-        if c.input.stop_is_being_prepared || c.input.switchover_candidate.is_some() {
+        if c.obs.stop_is_being_prepared || c.obs.switchover_candidate.is_some() {
             keep_serving(c)?;
         }
         return Ok(format!("updated leader lock during {name}"));
@@ -102,7 +102,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
 /// Whether a restart is still being prepared during an election. A standby's restartpoint can take minutes, in which the standby does not
 /// take the lock although the others defer to its WAL. A restart that was requested when the cluster already had no leader does not count.
 fn is_restart_preparing_during_election(c: &Cycle<'_>, task: &RunningTask) -> bool {
-    if task.kind != TaskKind::Restart || !c.input.stop_is_being_prepared {
+    if task.kind != TaskKind::Restart || !c.obs.stop_is_being_prepared {
         return false;
     }
     if !c.view.is_unlocked() || c.paused() || c.obs.tags.nofailover() {

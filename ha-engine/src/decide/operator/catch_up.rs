@@ -10,6 +10,7 @@ use dcs_core::model::Lsn;
 
 use crate::types::backlog::Backlog;
 use crate::types::server::WalSender;
+use crate::types::size::size;
 
 /// The maximum lag of a consumer that counts as caught up. The shutdown waits about that long for it.
 const MAX_LAG: Duration = Duration::from_secs(2);
@@ -193,11 +194,6 @@ pub(crate) fn refusal(sender: &WalSender, problem: &str) -> String {
          retry when it is connected and has caught up, make the slot permanent, or stop the consumer",
         sender.receiver()
     )
-}
-
-/// Formats a number of bytes for a progress message.
-pub(crate) fn size(bytes: u64) -> String {
-    if bytes < 10 << 20 { format!("{} KiB", bytes.div_ceil(1 << 10)) } else { format!("{} MiB", bytes >> 20) }
 }
 
 #[cfg(test)]

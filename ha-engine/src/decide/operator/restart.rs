@@ -106,7 +106,7 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             Ok(None)
         }
         // A pending restart becomes visible only after the reload has ended.
-        Due::Now | Due::Stale if c.input.settings_pending && scheduled.request().restart_pending => {
+        Due::Now | Due::Stale if c.obs.settings_pending && scheduled.request().restart_pending => {
             c.state.server.restart_deferred = true;
             Ok(None)
         }

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Updates the archive state from the last report and from the leader's published progress.
 pub(crate) fn observe(c: &mut Cycle<'_>) {
     let is_primary = c.is_primary();
-    match &c.input.archive_report {
+    match &c.obs.archive_report {
         Some(Some(report)) => apply_report(c, report),
         // `archive_mode` is not `on`, so the archive needs no maintenance.
         Some(None) => c.state.archive = Archive { off_for: c.state.archive.requested_for, ..Archive::default() },
@@ -203,7 +203,7 @@ fn defers_to_predecessor(c: &Cycle<'_>) -> bool {
 /// Requests this cycle's archive work, unless the previous work is still running.
 pub(crate) fn plan_work(c: &mut Cycle<'_>) {
     let Some(timeline) = timeline_for_work(c) else { return };
-    if is_archiving_off(c) || c.input.archive_is_busy {
+    if is_archiving_off(c) || c.obs.archive_is_busy {
         return;
     }
     let flushed = match &c.obs.server.monitor {

@@ -45,7 +45,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
         }
     } else if missing.probe_at.is_some() {
         // The result of a probe counts only while the standby still waits for WAL.
-        match &c.input.missing_segment {
+        match &c.obs.missing_segment {
             Some(Some(segment)) => note_missing_segment(c, segment),
             Some(None) => missing.segment = None,
             None => {}
@@ -153,7 +153,7 @@ fn probe_if_due(c: &mut Cycle<'_>, upstream: &Upstream) {
 /// Whether the WAL has been missing for long enough to replace the data.
 fn is_loss_permanent(c: &Cycle<'_>) -> bool {
     // Act only on a probe that has just confirmed the loss.
-    let Some(Some(probed)) = &c.input.missing_segment else { return false };
+    let Some(Some(probed)) = &c.obs.missing_segment else { return false };
     let Some((_, missing_since)) = &c.state.missing_wal.segment else { return false };
     // An archive that delivers no file at all may merely be unavailable.
     let timeout = if probed.archive_is_silent { ARCHIVE_OUTAGE_TIMEOUT } else { c.cfg.ttl };

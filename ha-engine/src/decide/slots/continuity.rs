@@ -39,7 +39,7 @@ pub(crate) fn remember(c: &mut Cycle<'_>) {
     // A slot has no position while it is being created, and the creation may still fail.
     let local = c.obs.server.slots.iter().flatten().filter(|slot| slot.logical && slot.confirmed_flush_lsn.is_some());
     known.extend(published.chain(local.map(|slot| &slot.name).filter(|name| is_logical(name))).cloned());
-    known.retain(|name| !c.input.failover_slots.contains(name));
+    known.retain(|name| !c.obs.failover_slots.contains(name));
 }
 
 /// Records the slots of this primary, except the logical ones that `plan` drops.
@@ -64,7 +64,7 @@ pub(super) fn may_create(c: &Cycle<'_>, name: &str) -> bool {
 
 /// Whether this node has the WAL that `slot` needs.
 pub(super) fn has_wal(c: &Cycle<'_>, slot: &SlotObservation) -> bool {
-    slot.restart_lsn.zip(c.input.oldest_wal).is_none_or(|(needed, oldest)| needed >= oldest)
+    slot.restart_lsn.zip(c.obs.oldest_wal).is_none_or(|(needed, oldest)| needed >= oldest)
 }
 
 /// Determines the condition of each slot, and reports those that are broken on a primary.
@@ -129,7 +129,7 @@ pub(crate) fn is_kept_by(successors: &[&Member], cfg: &GlobalConfig, slot: &str,
     !is_logical || successors.iter().all(|member| published_condition(member, slot) == SlotCondition::Usable)
 }
 
-/// Returns the condition of `slot` that `member` publishes. Patroni and Quorate 0.1.0 publish none, which counts as unproven.
+/// Returns the condition of `slot` that `member` publishes. Patroni publishes none, which counts as unproven.
 fn published_condition(member: &Member, slot: &str) -> SlotCondition {
     let published = member.record.other.get(LOGICAL_SLOTS).and_then(|slots| slots[slot].as_str());
     SlotCondition::ALL.into_iter().find(|condition| published == Some(condition.as_str())).unwrap_or(SlotCondition::Unproven)

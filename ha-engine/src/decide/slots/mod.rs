@@ -101,7 +101,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     // Until another member has taken over, this node may be promoted again and need its leftover failover slots.
     let leader_role = c.view.leader_member().and_then(|leader| leader.record.role());
     let is_replaced = !c.lock_is_mine() && matches!(leader_role, Some(Role::Primary | Role::StandbyLeader));
-    for name in c.input.leftover_slots.iter().filter(|name| is_replaced && !c.paused() && !is_table_synchronization(name)) {
+    for name in c.obs.leftover_slots.iter().filter(|name| is_replaced && !c.paused() && !is_table_synchronization(name)) {
         let reason = format!("Dropping the leftover failover slot '{name}', so that PostgreSQL can synchronize it from the primary");
         plan.drop.push(SlotDrop { name: name.clone(), severity: Severity::Info, reason });
     }

@@ -59,7 +59,7 @@ pub(crate) enum ReplayPriority {
 
 /// Distinguishes the reloads of the view within one cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reload {
+pub(crate) enum Reload {
     /// After the lock was taken.
     AfterAcquisition,
     /// Before following another node.
@@ -162,7 +162,7 @@ pub(crate) enum Answer {
 
 /// The outcome of a write to `/sync`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SyncWrite {
+pub(crate) enum SyncWrite {
     /// Applied, with this revision.
     Applied(Revision),
     /// Definitely not applied: another writer changed the key first.
@@ -195,12 +195,9 @@ impl Answers {
 
 /// How a primary becomes a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DemoteKind {
+pub(crate) enum DemoteKind {
     /// The store is unreachable: fast stop, let the lock expire, restart without an upstream.
     Offline,
-    /// An operator's request: checkpoint, fast stop, release the lock as soon as a candidate has all WAL, restart following the new
-    /// leader.
-    Graceful,
     /// The node is unfit to be the primary: immediate stop, release the lock, restart as standby.
     Immediate,
     /// The lock is lost: immediate stop, restart as standby.
@@ -209,10 +206,9 @@ pub enum DemoteKind {
 
 impl DemoteKind {
     /// Returns the name used in the log line `Demoting self (<kind>)`.
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Offline => "offline",
-            Self::Graceful => "graceful",
             Self::Immediate => "immediate",
             Self::ImmediateNoLock => "immediate-nolock",
         }
@@ -221,7 +217,7 @@ impl DemoteKind {
 
 /// Why the agent exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExitReason {
+pub(crate) struct ExitReason {
     /// The message to log.
     pub message: String,
     /// The action to take on PostgreSQL.
@@ -230,7 +226,7 @@ pub struct ExitReason {
 
 /// The action taken on PostgreSQL when the agent decides to exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AtExit {
+pub(crate) enum AtExit {
     /// PostgreSQL keeps running (the node was refused as a member).
     GoesOn,
     /// PostgreSQL is stopped as in a normal shutdown (the data belong to another cluster).
@@ -296,58 +292,53 @@ pub(crate) enum Command {
     Exit(ExitReason),
 }
 
-/// A long task that runs in the background. The [released type](crate::decide::action::Task) documents the variants.
+/// A long task that runs in the background.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Task {
+    /// Bootstrap a new cluster.
     Bootstrap,
-    BootstrapStandbyLeader {
-        source: CloneSource,
-        follow: FollowPlan,
-    },
+    /// Bootstrap a standby cluster: clone the remote member, then follow it.
+    BootstrapStandbyLeader { source: CloneSource, follow: FollowPlan },
+    /// Finish the bootstrap once the new server is a primary.
     PostBootstrap,
-    Clone {
-        name: String,
-        source: CloneSource,
-        follow: FollowPlan,
-    },
-    Reinitialize {
-        reason: Rebuild,
-        source: CloneSource,
-        follow: FollowPlan,
-    },
-    StartPrimaryAfterFailure {
-        timeout: Option<Duration>,
-    },
+    /// Clone another node, then apply the plan in `follow`.
+    Clone { name: String, source: CloneSource, follow: FollowPlan },
+    /// Clone another node over an existing data directory: `reinitialize`, or `reinitializing due to diverged timelines`.
+    Reinitialize { reason: Rebuild, source: CloneSource, follow: FollowPlan },
+    /// Restart a crashed primary: `starting primary after failure`.
+    StartPrimaryAfterFailure { timeout: Option<Duration> },
     /// Start a primary that has stopped cleanly.
     ResumePrimary,
+    /// Run crash recovery: `doing crash recovery in a single user mode`.
     CrashRecovery,
+    /// Rewind the data directory: `running pg_rewind from <x>`.
     Rewind {
         source: Upstream,
+        /// Whether the source has finished its checkpoint after promotion.
         checkpointed: bool,
+        /// Whether an earlier attempt has already reported and saved the WAL to be discarded.
         accounted_for: bool,
     },
-    Follow {
-        name: &'static str,
-        plan: FollowPlan,
-    },
+    /// Start or restart as a standby: `restarting after failure`, `starting after demotion`,
+    /// `changing primary_conninfo and restarting`.
+    Follow { name: &'static str, plan: FollowPlan },
+    /// Promote the standby: `promote`.
     Promote {
+        /// The highest timeline ID known to be in use.
         taken: Option<Timeline>,
     },
-    Restart {
-        timeout: Duration,
-    },
+    /// Restart the server: `restart`.
+    Restart { timeout: Duration },
     /// Stop the server on request, in maintenance mode.
     Stop,
-    Demote {
-        name: String,
-        request: FailoverRequest,
-    },
-    CopyLogicalSlots {
-        leader: Upstream,
-        slots: Vec<LogicalSlot>,
-    },
+    /// Demote the primary on request: `switchover: demote`, `manual failover: demote`.
+    Demote { name: String, request: FailoverRequest },
+    /// Copy logical slots from the leader to this standby, with one restart: `copy_logical_slots`.
+    CopyLogicalSlots { leader: Upstream, slots: Vec<LogicalSlot> },
+    /// Make this node part of a standby cluster: `demoting to a standby cluster`.
     DemoteCluster {
         remote: FollowPlan,
+        /// Whether this node holds the lock.
         leads: bool,
     },
 }

@@ -246,7 +246,7 @@ pub(crate) enum Protection {
 
 /// A rewind that failed before it changed anything, for example for lack of a privilege on the source. It is retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RefusedRewind {
+pub(crate) struct RefusedRewind {
     /// The rewind source.
     pub source: String,
     /// The time of the next attempt.
@@ -260,7 +260,7 @@ impl RefusedRewind {
     const MAX_DELAY: Duration = Duration::from_secs(5 * 60);
 
     /// Returns the state after a failed attempt on `source` at `now`. `former` is the previous state.
-    pub fn after(former: Option<&Self>, source: &str, now: Moment) -> Self {
+    pub(crate) fn after(former: Option<&Self>, source: &str, now: Moment) -> Self {
         let delay = match former {
             Some(former) if former.source == source => (former.delay * 2).min(Self::MAX_DELAY),
             _ => Self::INITIAL_DELAY,
@@ -271,7 +271,7 @@ impl RefusedRewind {
 
 /// The progress of a task's critical part (`pre_promote`, `post_bootstrap`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Critical {
+pub(crate) enum Critical {
     /// No critical part is pending.
     #[default]
     Idle,
@@ -283,7 +283,7 @@ pub enum Critical {
 
 /// The state of the divergence check and of the rewind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RewindState {
+pub(crate) enum RewindState {
     /// No check is pending, and no result is known.
     #[default]
     Initial,
@@ -303,19 +303,19 @@ pub enum RewindState {
 
 impl RewindState {
     /// Whether a rewind has been executed, successfully or not.
-    pub const fn is_executed(self) -> bool {
+    pub(crate) const fn is_executed(self) -> bool {
         matches!(self, Self::Success | Self::Failed)
     }
 
     /// Whether a check or a rewind is pending.
-    pub const fn is_open(self) -> bool {
+    pub(crate) const fn is_open(self) -> bool {
         matches!(self, Self::Check | Self::Need)
     }
 }
 
 /// The last observed state of the member that a standby streams from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UpstreamSeen {
+pub(crate) struct UpstreamSeen {
     pub(crate) name: String,
     pub(crate) running: bool,
     /// The backoff for waking the startup process. `None` while there is no reason to wake it.

@@ -1,4 +1,4 @@
-//! The eligibility that a member reports to the others, and the tags that carry the same information to Patroni and to Quorate 0.1.0.
+//! The eligibility that a member reports to the others, and the tags that carry the same information to Patroni.
 
 use dcs_core::model::{Lsn, MemberName, Tags, Timeline};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ pub struct Standing {
     pub(crate) store_rollback: bool,
     /// Whether the member's last cycle could not reach the store.
     pub(crate) store_lost: bool,
-    /// Whether the member waives its lag limit if `/sync` proves that it has every commit. Patroni and older agents always apply the limit.
+    /// Whether the member waives its lag limit if `/sync` proves that it has every commit. Patroni always applies the limit.
     pub(crate) lag_exempt: bool,
 }
 

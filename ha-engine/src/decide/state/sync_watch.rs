@@ -23,7 +23,7 @@ const DISCONNECT_GRACE: Duration = Duration::from_secs(2);
 
 /// The conditions to monitor. A decision creates it, and each poll updates it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SyncWatch {
+pub(crate) struct SyncWatch {
     /// The creation time of the watch.
     pub(crate) since: Moment,
     /// The current synchronous mode.
@@ -54,13 +54,13 @@ pub struct SyncWatch {
 
 impl SyncWatch {
     /// Returns the delay before the next poll.
-    pub fn pause(&self, now: Moment) -> Duration {
+    pub(crate) fn pause(&self, now: Moment) -> Duration {
         let polls_fast = !self.awaited.is_empty() && now.saturating_since(self.since) < FAST_POLL_PERIOD;
         if polls_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
     /// Processes a sample. Returns whether a cycle should run now.
-    pub fn look(&mut self, sample: &SyncSample, now: Moment) -> bool {
+    pub(crate) fn look(&mut self, sample: &SyncSample, now: Moment) -> bool {
         let streams = |name: &str| sample.walsender(name).is_some();
         self.waits.observe(sample, now);
         if !self.waits.stalled(sample, &self.eligible, self.limit_without_replacement, now).is_empty() {

@@ -36,7 +36,7 @@ pub(crate) fn obstacle(c: &Cycle<'_>, name: &MemberName) -> Option<&'static str>
 /// Returns the extra standby for this pass, if any.
 pub(super) fn extra(c: &mut Cycle<'_>, sample: &SyncSample) -> Option<Extra> {
     let known = &mut c.state.replication.extra_standby;
-    if let Some(name) = &c.input.switchover_candidate {
+    if let Some(name) = &c.obs.switchover_candidate {
         *known = Some(name.clone());
         return Some(Extra { name: name.clone(), is_wanted: true });
     }

@@ -59,12 +59,10 @@ use super::state::action::{Answer, Ask, Command, SyncWrite};
 pub use super::state::sync::SyncMemory;
 use super::state::sync_proof::{Evidence, Proof, Retention};
 use super::state::sync_watch::SyncWatch;
-pub use super::state::{sync_proof as proven, sync_watch as watch};
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::severity::Severity;
 use crate::types::sync_names::{self, Kind, Names, StandbyNames};
 use crate::types::sync_sample::{SyncSample, SyncWord};
-pub use crate::types::{sync_names as names, sync_sample as sample};
 
 /// The maximum number of changes in one pass. Three reach the goal, and a mode change needs a few more. The next cycle makes any others.
 const MAX_CHANGES: u32 = 12;

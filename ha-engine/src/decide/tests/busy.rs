@@ -106,7 +106,7 @@ fn leader_repairs_rolled_back_history_while_preparing_stop() {
             status.timeline = Some(Timeline(timeline_of_b));
         }
         let mut situation = Situation::primary().led_by("a").busy(TaskKind::Demote).peer("b", answer);
-        situation.input.stop_is_being_prepared = true;
+        situation.obs.stop_is_being_prepared = true;
         situation.state.rollback.detected_at = Some(situation.now);
         situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
         let line = HistoryLine { timeline: 1, lsn: Lsn(800), reason: String::new(), timestamp: None, new_leader: None };

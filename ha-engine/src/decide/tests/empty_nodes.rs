@@ -22,7 +22,7 @@ fn bootstrap_waits_for_members_with_data_and_raft_partners() {
         let mut situation = Situation::stopped(Role::Uninitialized);
         (situation.obs.server.data_dir, situation.view.initialize) = (DataDir::Empty, None);
         situation.view.members.iter_mut().for_each(|member| member.record.role = Some(role.to_owned()));
-        (situation.input.store_hosts, situation.state.cluster.store_reached_at) = (hosts, Some(situation.now));
+        (situation.obs.store_hosts, situation.state.cluster.store_reached_at) = (hosts, Some(situation.now));
         situation.now = situation.now + Duration::from_secs(seconds);
         situation.decide();
         assert_eq!(situation.asked.contains(&Ask::ClaimBootstrap), bootstraps, "{what}");
@@ -73,7 +73,7 @@ fn wiped() -> Situation {
 #[test]
 fn former_member_clones_but_never_bootstraps() {
     let mut situation = wiped();
-    situation.input.member_file = Some("/etc/node.member".into());
+    situation.obs.member_file = Some("/etc/node.member".into());
     situation.view.initialize = None;
     let decision = situation.decide();
     assert!(!situation.asked.contains(&Ask::ClaimBootstrap));
@@ -83,7 +83,7 @@ fn former_member_clones_but_never_bootstraps() {
 
     let mut situation = Situation::stopped(Role::Uninitialized).led_by("b");
     situation.obs.server.data_dir = DataDir::Empty;
-    situation.input.member_file = Some("/etc/node.member".into());
+    situation.obs.member_file = Some("/etc/node.member".into());
     assert!(matches!(situation.decide().task, Some(Task::Clone { .. })));
 }
 

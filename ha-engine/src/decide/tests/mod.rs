@@ -1,7 +1,6 @@
 //! Tests of the decision rules, and the `Situation` builder that they share.
 
 mod busy;
-mod compat;
 mod consistency;
 pub(super) mod desired_slots;
 mod empty_nodes;
@@ -35,11 +34,10 @@ use dcs_core::model::{
 use dcs_core::{Acquisition, LeaderLease, Moment, Renewal};
 use serde_json::{Map, Value, json};
 
-use super::memory::Memory;
 use super::state::action::{Answer, Answers, Ask, Command, Decision, SyncWrite};
 use super::state::failsafe::Extension;
 use super::state::memory::{Fetch, State};
-use super::{Input, Now, step};
+use super::{Now, step};
 use crate::ports::{PeerReport, Standing};
 use crate::settings::GlobalConfig;
 use crate::types::exclusion::Promise;
@@ -61,8 +59,6 @@ pub(super) struct Situation {
     pub(super) store_lost: bool,
     pub(super) cfg: GlobalConfig,
     pub(super) state: State,
-    /// The engine's input. `decide` replaces its observation with `obs`.
-    pub(super) input: Input,
     pub(super) wall: jiff::Timestamp,
     pub(super) now: Moment,
     pub(super) renewal: Result<Renewal, StoreFailed>,
@@ -92,6 +88,14 @@ pub(super) struct Situation {
     pub(super) reloaded: Option<ClusterView>,
     /// Every request that the decisions have made so far.
     pub(super) asked: Vec<Ask>,
+}
+
+/// Returns the state of an agent that has won any lock that names it, and whose crashed standby has already failed to start.
+fn state(has_managed_server: bool) -> State {
+    let mut state = State::default();
+    (state.lock.is_verified, state.timelines.shared.assumed, state.repair.started_for_rewind) = (true, true, true);
+    state.server.managed = has_managed_server;
+    state
 }
 
 fn lease() -> LeaderLease {
@@ -174,14 +178,26 @@ impl Situation {
             rewind_policy: RewindPolicy { can_rewind: true, rebuild_diverged: false },
             use_slots: true,
             has_leaderless_method: false,
+            store_hosts: 0,
+            member_file: None,
+            store_error: None,
+            promotion_waits: false,
+            stop_is_being_prepared: false,
+            switchover_candidate: None,
+            settings_pending: false,
+            leftover_slots: Vec::new(),
+            failover_slots: Vec::new(),
+            oldest_wal: None,
+            archive_report: None,
+            archive_is_busy: false,
+            missing_segment: None,
         };
         Self {
-            input: obs.clone().into(),
             obs,
             view,
             store_lost: false,
             cfg: global(json!({})),
-            state: Memory { managed: true, ..Memory::default() }.into(),
+            state: state(true),
             wall: jiff::Timestamp::from_second(1_800_000_000).expect("in range"),
             now: Moment::from_origin(Duration::from_secs(1001)),
             renewal: Ok(Renewal::Renewed(lease())),
@@ -364,11 +380,10 @@ impl Situation {
     /// Runs one decision, and responds to each of its requests.
     pub(super) fn decide(&mut self) -> Decision {
         self.obs.view = if self.store_lost { Err(StoreFailed) } else { Ok(Arc::new(self.view.clone())) };
-        self.input.obs = self.obs.clone();
         let now = Now { moment: self.now, wall: self.wall };
         let mut answers = Answers::default();
         for _ in 0..32 {
-            let step = || step(&self.input, &self.cfg, &self.state, now, &answers);
+            let step = || step(&self.obs, &self.cfg, &self.state, now, &answers);
             match step() {
                 Ok(decision) => {
                     assert_eq!(format!("{:?}", step()), format!("{:?}", Ok::<_, ()>(&decision)), "`step` must be deterministic");

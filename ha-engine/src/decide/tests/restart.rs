@@ -149,7 +149,7 @@ fn restart_due_during_another_restart_runs_afterwards() {
 #[test]
 fn restart_for_pending_settings_waits_for_reload() {
     let mut situation = with_scheduled_restart(leader(), 0, json!({"restart_pending": true}));
-    situation.input.settings_pending = true;
+    situation.obs.settings_pending = true;
     let decision = situation.decide();
     assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_some());
 }

@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::desired_slots::{logical, slot};
 use super::{Situation, effects, global, has_log_line, lease};
-use crate::decide::memory::{Memory, RewindState};
 use crate::decide::state::action::{Command, Decision};
+use crate::decide::state::memory::RewindState;
 use crate::types::observation::{Postmaster, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
@@ -51,7 +51,7 @@ fn cycle(situation: &mut Situation) -> Decision {
 #[test]
 fn restarted_leader_agent_keeps_server_lock_and_retained_slots() {
     let mut situation = leader_with_retained_slot();
-    situation.state = Memory::default().into();
+    situation.state = super::state(false);
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
     assert!(decision.state.lock.lease.is_some());
@@ -69,7 +69,7 @@ fn restarted_leader_agent_keeps_server_lock_and_retained_slots() {
 #[test]
 fn retention_timer_of_absent_member_starts_at_first_view() {
     let mut situation = leader_with_retained_slot();
-    situation.state = Memory::default().into();
+    situation.state = super::state(false);
     situation.cfg.member_slots_ttl = Duration::from_secs(60);
     let begin = situation.now;
     for seconds in [0, 10, 30, 59] {
@@ -116,7 +116,7 @@ fn taking_lock_restarts_all_retention_timers() {
 #[test]
 fn leader_keeps_published_slots_when_it_cannot_read_them() {
     let mut situation = leader_with_retained_slot();
-    situation.state = Memory::default().into();
+    situation.state = super::state(false);
     situation.view.status.slots = Some([("gone".to_owned(), Lsn(400))].into());
     situation.obs.server.slots = None;
     let decision = situation.decide();

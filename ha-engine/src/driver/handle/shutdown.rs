@@ -42,7 +42,7 @@ impl EngineHandle {
             () = tokio::time::sleep(limit) => tracing::warn!("the preparation has not ended within `ttl`: shutting down"),
             () = self.reduce_backlog(global) => {}
         }
-        self.routers.drain_flushed(&*self.postgres, global).await
+        self.routers.drain(&*self.postgres, global).await
     }
 
     async fn reduce_backlog(&self, global: &GlobalConfig) {

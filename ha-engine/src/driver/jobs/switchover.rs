@@ -73,7 +73,7 @@ impl TaskContext {
             self.postgres.set_role(Role::Demoted);
             return TaskResult::Demote(true);
         }
-        self.postgres.start_as_primary(None, &self.while_leading()).await;
+        self.postgres.start(Role::Primary, None, &self.while_leading()).await;
         TaskResult::SwitchoverAborted
     }
 }

@@ -107,9 +107,9 @@ impl TaskContext {
                 TaskResult::Start(StartOutcome::Failed)
             }
             Task::StartPrimaryAfterFailure { timeout } => {
-                TaskResult::Start(self.postgres.start_as_primary(timeout, &self.while_leading()).await)
+                TaskResult::Start(self.postgres.start(Role::Primary, timeout, &self.while_leading()).await)
             }
-            Task::ResumePrimary => TaskResult::Start(self.postgres.start_as_primary(None, &self.while_leading()).await),
+            Task::ResumePrimary => TaskResult::Start(self.postgres.start(Role::Primary, None, &self.while_leading()).await),
             Task::CrashRecovery => {
                 TaskResult::CrashRecovery(self.report_outcome(self.postgres.single_user_recovery(&self.cancel).await).await)
             }

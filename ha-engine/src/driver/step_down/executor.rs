@@ -127,7 +127,7 @@ impl Executor {
         let config = &self.settings.global;
         tokio::select! {
             biased;
-            drained = self.routers.drain_flushed(&*self.postgres, config) => drained,
+            drained = self.routers.drain(&*self.postgres, config) => drained,
             () = cancel.cancelled() => None,
         }
     }
@@ -358,10 +358,7 @@ impl Run {
             // The port stops and starts in one call, so that a concurrent stop cancels the start.
             let cancel = self.order.cancel.clone();
             let has_flushed = self.has_flushed;
-            self.stop.spawn(async move {
-                let restart = if has_flushed { postgres.restart_flushed(timeout, &cancel) } else { postgres.restart(timeout, &cancel) };
-                Event::Restarted(restart.await)
-            });
+            self.stop.spawn(async move { Event::Restarted(postgres.restart(!has_flushed, timeout, &cancel).await) });
         } else if self.policy.mode == Mode::Kill {
             let deadline = Deadline::after(self.policy.timeout.unwrap_or_default());
             self.stop.spawn(async move {
@@ -371,13 +368,8 @@ impl Run {
             let request = self.stop_request();
             let stages = self.stage_sender.clone();
             let flushes = self.may_release_early();
-            self.stop.spawn(async move {
-                exit_event(if flushes {
-                    postgres.flush_and_stop(request, Some(stages)).await
-                } else {
-                    postgres.stop(request, Some(stages)).await
-                })
-            });
+            self.stop
+                .spawn(async move { exit_event(postgres.stop(StopRequest { flush_commits: flushes, ..request }, Some(stages)).await) });
         }
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::consumers::Consumers;
-use crate::decide::operator::catch_up::{self, CatchUp, CatchUpPolicy, Step};
+use crate::decide::operator::catch_up::{CatchUp, CatchUpPolicy, Step};
 use crate::stall::Stall;
 
 /// Work that ends within this time is neither reported nor repeated.
@@ -109,7 +109,7 @@ impl Preparer {
         Ok(())
     }
 
-    /// Runs a checkpoint or a restartpoint. Returns `false` if it has stalled, or if the port leaves the checkpoint to the stop.
+    /// Runs a checkpoint or a restartpoint. Returns `false` if it has stalled.
     pub(crate) async fn flush(&mut self, status: &mut Status) -> bool {
         let postgres = &self.consumers.postgres;
         let mut checkpoint = pin!(postgres.flush_buffers(None));
@@ -117,9 +117,8 @@ impl Preparer {
         let mut first = None;
         self.has_flushed = true;
         loop {
-            if let Ok(has_flushed) = timeout(MAX_POLL_INTERVAL, &mut checkpoint).await {
-                self.has_flushed = has_flushed;
-                return has_flushed;
+            if timeout(MAX_POLL_INTERVAL, &mut checkpoint).await.is_ok() {
+                return true;
             }
             let reading = postgres.checkpoint_progress().await;
             // If the port cannot measure progress, a stall cannot be detected.
@@ -129,7 +128,7 @@ impl Preparer {
             }
             first = first.or(reading);
             let written = reading.zip(first).map_or(0, |(now, first)| now.saturating_sub(first));
-            status.show(format!("the checkpoint has written {}", catch_up::size(written)));
+            status.show(format!("the checkpoint has written {}", crate::size(written)));
         }
     }
 

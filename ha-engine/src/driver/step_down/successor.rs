@@ -18,10 +18,11 @@ use super::{Executor, Order};
 use crate::cancel::Cancel;
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
-use crate::decide::operator::catch_up::{self, Trend};
+use crate::decide::operator::catch_up::Trend;
 use crate::decide::operator::switchover::{self, Phase, Progress, Step};
 use crate::decide::role::handover;
 use crate::driver::polling::{PEER_TIMEOUT, Polling};
+use crate::ports::ProbeRound;
 use crate::types::observation::Monitor;
 use crate::types::server::ShutdownPosition;
 use crate::types::sync_sample::SyncSample;
@@ -169,7 +170,7 @@ impl Search {
     /// Waits for the candidate when no WAL marker can be written. If every login fails, the agent may have no session, and the last
     /// published position replaces the marker. The lock still goes only to a candidate that has the shutdown checkpoint.
     async fn await_candidate_without_session(&mut self, began: Moment, status: &mut Status) -> Result<(), String> {
-        let probes = self.node.postgres.probe(self.retry_deadline()).await;
+        let probes = self.node.postgres.probe(ProbeRound::Full, self.retry_deadline()).await;
         if probes.is_none_or(|probes| probes.login_error.is_none()) {
             return Err("the primary cannot write WAL".to_owned());
         }
@@ -266,7 +267,7 @@ impl Search {
             if let Some(lag) = switchover::lag(phase, &successors, &progress) {
                 progress.stalled = trend.observe(lag, waited);
                 if let Some(status) = status.as_mut().filter(|_| waited >= SLOW_THRESHOLD / 2) {
-                    status.show(format!("the candidate is {} behind", catch_up::size(lag)));
+                    status.show(format!("the candidate is {} behind", crate::size(lag)));
                 }
             }
             match switchover::next(phase, &successors, &progress) {

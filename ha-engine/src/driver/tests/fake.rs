@@ -4,6 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::health::Probes;
+use crate::ports::CutoverMarker;
+use crate::ports::postgres::{
+    PostgresArchive, PostgresConfig, PostgresData, PostgresProcess, PostgresReplication, PostgresSlots, PostgresStatus,
+};
+use crate::ports::{
+    ArchiveReport, ArchiveWork, Diagnosis, MissingSegment, Preflight, ProbeRound, Rejection, ShutdownWork, TlsFiles, WalSender,
+};
 use async_trait::async_trait;
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 use dcs_core::{Clock, Deadline};
@@ -11,7 +19,6 @@ use tokio::sync::{mpsc, watch};
 
 use super::world::{PrePromote, Server, World};
 use crate::cancel::Cancel;
-use crate::ports::Postgres;
 use crate::settings::{BootstrapSettings, EffectiveSettings};
 use crate::types::observation::{
     DataDir, LeaderSlots, LogicalReport, Monitor, Postmaster, PrimaryMonitor, ServerObservation, SlotObservation, StandbyMonitor,
@@ -28,7 +35,7 @@ use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 
 /// Duration of a start, a stop or a promotion.
 const OPERATION_TIME: Duration = Duration::from_millis(50);
-const SYSTEM_ID: &str = "7000000000000000001";
+pub(super) const SYSTEM_ID: &str = "7000000000000000001";
 
 /// The `Postgres` port of one member. The server's state is kept in `World`.
 #[derive(Debug)]
@@ -147,7 +154,7 @@ impl Server {
 }
 
 #[async_trait]
-impl Postgres for FakePostgres {
+impl PostgresStatus for FakePostgres {
     fn local(&self) -> LocalState {
         self.local.borrow().clone()
     }
@@ -158,14 +165,6 @@ impl Postgres for FakePostgres {
 
     async fn postmaster_ended(&self) {
         self.until(|server| !server.running).await;
-    }
-
-    async fn adopt(&self, _: Deadline) -> bool {
-        let server = self.server();
-        if server.running {
-            self.enter(ServerState::Running, Some(if server.primary { Role::Primary } else { Role::Replica }));
-        }
-        !server.parameters_unreadable
     }
 
     async fn observe(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
@@ -198,6 +197,10 @@ impl Postgres for FakePostgres {
         Arc::new(StatusReport { read_at: self.clock.now(), server: None })
     }
 
+    async fn probe(&self, _: ProbeRound, _: Deadline) -> Option<Probes> {
+        (self.local().state == ServerState::Running && self.local().role != Role::Promoted).then(Probes::default)
+    }
+
     async fn control_data(&self, _: Deadline) -> Result<ControlData, OperationFailed> {
         let server = self.server();
         let state = if server.primary { "in production" } else { "shut down in recovery" };
@@ -212,41 +215,69 @@ impl Postgres for FakePostgres {
         })
     }
 
-    async fn history_file(&self, _: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
+    async fn history_file(&self, _: Timeline) -> Option<(Vec<HistoryLine>, jiff::ZonedDateTime)> {
         let history = self.server().history;
-        (!history.is_empty()).then(|| (history, self.clock.wall().to_zoned(jiff::tz::TimeZone::UTC)))
+        (!history.is_empty()).then(|| (history, self.clock.wall().to_zoned_datetime(jiff::tz::TimeZone::UTC)))
     }
 
     async fn own_timeline(&self, _: Deadline) -> Option<Timeline> {
         Timeline::known(self.server().timeline)
     }
 
-    async fn can_rewind(&self) -> bool {
-        self.server().divergence.is_some()
+    async fn checkpoint_progress(&self) -> Option<u64> {
+        Some(self.clock.now().saturating_since(self.local().since).as_secs())
     }
 
-    async fn observe_divergence(&self, _: &Upstream, _: Deadline) -> Result<DivergenceFacts, Inconclusive> {
+    async fn backlog(&self, _: Deadline) -> Option<crate::ports::Backlog> {
+        self.server().backlog
+    }
+
+    async fn shutdown_work(&self) -> Option<ShutdownWork> {
+        None
+    }
+}
+
+#[async_trait]
+impl PostgresConfig for FakePostgres {
+    async fn apply_settings(&self, settings: Arc<EffectiveSettings>, _: bool) -> bool {
+        self.until_writable().await;
+        self.world.change(&self.name, |server| {
+            if !server.parameters_unreadable {
+                server.applied.push(settings.global.maximum_lag_on_failover);
+            }
+            !server.parameters_unreadable
+        })
+    }
+
+    fn rejected_settings(&self) -> Vec<Rejection> {
+        Vec::new()
+    }
+
+    async fn preflight(&self, _: Deadline) -> Preflight {
+        Preflight::default()
+    }
+
+    async fn preview_settings(&self, _: Arc<EffectiveSettings>, _: Deadline) -> Preflight {
+        Preflight::default()
+    }
+
+    async fn diagnose(&self, _: &[Upstream], _: Deadline) -> Diagnosis {
+        Diagnosis::default()
+    }
+
+    async fn tls_files(&self, _: Deadline) -> Option<TlsFiles> {
+        Some(TlsFiles::default())
+    }
+}
+
+#[async_trait]
+impl PostgresProcess for FakePostgres {
+    async fn adopt(&self, _: Deadline) -> bool {
         let server = self.server();
-        server
-            .divergence_when_stopped
-            .filter(|_| !server.running)
-            .or(server.divergence)
-            .ok_or_else(|| Inconclusive("not compared here".to_owned()))
-    }
-
-    async fn recovery_diff(&self, plan: &FollowPlan, _: Deadline) -> RecoveryDiff {
-        let wanted = plan.upstream.as_ref().map(|upstream| upstream.name.clone());
-        if self.server().following == wanted { RecoveryDiff::None } else { RecoveryDiff::Reload }
-    }
-
-    async fn position_of(&self, leader: &Upstream, _: Deadline) -> Option<(Timeline, Lsn)> {
-        let leader = self.world.server(&leader.name);
-        (leader.running && leader.primary).then_some((Timeline(leader.timeline), Lsn(leader.lsn)))
-    }
-
-    async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, _: Deadline) -> Option<bool> {
-        let upstream = self.world.server(&upstream.name);
-        upstream.running.then(|| upstream.slots.contains(slot))
+        if server.running {
+            self.enter(ServerState::Running, Some(if server.primary { Role::Primary } else { Role::Replica }));
+        }
+        !server.parameters_unreadable
     }
 
     fn set_role(&self, role: Role) {
@@ -259,26 +290,8 @@ impl Postgres for FakePostgres {
 
     fn call(&self, _: CallbackEvent) {}
 
-    async fn apply_settings(&self, settings: Arc<EffectiveSettings>, _: bool) -> bool {
-        self.until_writable().await;
-        self.world.change(&self.name, |server| {
-            if !server.parameters_unreadable {
-                server.applied.push(settings.global.maximum_lag_on_failover);
-            }
-            !server.parameters_unreadable
-        })
-    }
-
     async fn start(&self, role: Role, _: Option<Duration>, _: &Cancel) -> StartOutcome {
-        self.launch(false, role).await
-    }
-
-    async fn start_as_primary(&self, _: Option<Duration>, _: &Cancel) -> StartOutcome {
-        self.launch(true, Role::Primary).await
-    }
-
-    fn halt(&self) {
-        self.world.change(&self.name, |server| server.halted = true);
+        self.launch(role == Role::Primary, role).await
     }
 
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
@@ -333,23 +346,23 @@ impl Postgres for FakePostgres {
         StopOutcome::Stopped(clean.then_some(position))
     }
 
-    async fn flush_buffers(&self, _: Option<Duration>) -> bool {
-        tokio::time::sleep(self.server().flush_takes).await;
-        self.world.change(&self.name, |server| server.flush_takes = Duration::ZERO);
-        true
-    }
-
-    async fn checkpoint_progress(&self) -> Option<u64> {
-        Some(self.clock.now().saturating_since(self.local().since).as_secs())
-    }
-
-    async fn backlog(&self, _: Deadline) -> Option<crate::ports::Backlog> {
-        self.server().backlog
-    }
-
     async fn end_of_commits(&self) -> Option<Lsn> {
         let server = self.server();
         server.flushes_commits.then_some(Lsn(server.lsn))
+    }
+
+    async fn blocking_wal_senders(&self) -> Vec<WalSender> {
+        Vec::new()
+    }
+
+    async fn end_wal_sender(&self, _: i32) {}
+
+    async fn fence(&self, deadline: Deadline) -> bool {
+        self.stop(StopRequest::immediate(deadline.remaining()), None).await != StopOutcome::Failed
+    }
+
+    fn halt(&self) {
+        self.world.change(&self.name, |server| server.halted = true);
     }
 
     async fn kill_orphans(&self, _: Deadline) -> bool {
@@ -359,23 +372,51 @@ impl Postgres for FakePostgres {
         !self.server().running
     }
 
-    async fn replication_connections(&self, _: Deadline) -> Option<Vec<ReplicationConnection>> {
-        Some(self.server().connections)
-    }
-
-    async fn read_store_marker(&self) -> Option<String> {
-        self.server().store_marker
-    }
-
-    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
-        self.world.change(&self.name, |server| server.store_marker = Some(text));
-        Ok(())
-    }
-
-    async fn restart(&self, _: Duration, _: &Cancel) -> StartOutcome {
+    async fn restart(&self, _: bool, _: Duration, _: &Cancel) -> StartOutcome {
         let primary = self.server().primary;
         self.launch(primary, self.local().role).await
     }
+
+    async fn checkpoint(&self, _: &Cancel) -> bool {
+        true
+    }
+
+    async fn flush_buffers(&self, _: Option<Duration>) {
+        tokio::time::sleep(self.server().flush_takes).await;
+        self.world.change(&self.name, |server| server.flush_takes = Duration::ZERO);
+    }
+}
+
+#[async_trait]
+impl PostgresReplication for FakePostgres {
+    async fn observe_divergence(&self, _: &Upstream, _: Deadline) -> Result<DivergenceFacts, Inconclusive> {
+        let server = self.server();
+        server
+            .divergence_when_stopped
+            .filter(|_| !server.running)
+            .or(server.divergence)
+            .ok_or_else(|| Inconclusive("not compared here".to_owned()))
+    }
+
+    async fn recovery_diff(&self, plan: &FollowPlan, _: Deadline) -> RecoveryDiff {
+        let wanted = plan.upstream.as_ref().map(|upstream| upstream.name.clone());
+        if self.server().following == wanted { RecoveryDiff::None } else { RecoveryDiff::Reload }
+    }
+
+    async fn position_of(&self, leader: &Upstream, _: Deadline) -> Option<(Timeline, Lsn)> {
+        let leader = self.world.server(&leader.name);
+        (leader.running && leader.primary).then_some((Timeline(leader.timeline), Lsn(leader.lsn)))
+    }
+
+    async fn accepts_connections(&self, _: &Upstream, _: Deadline) -> bool {
+        true
+    }
+
+    async fn missing_segment(&self, _: &Upstream, _: Option<Lsn>, _: &Cancel) -> Result<Option<MissingSegment>, OperationFailed> {
+        Ok(None)
+    }
+
+    fn set_cluster_timeline(&self, _: Option<Timeline>) {}
 
     async fn follow(&self, plan: &FollowPlan, reload_only: bool, _: Option<Duration>, _: &Cancel) -> StartOutcome {
         self.until_writable().await;
@@ -439,12 +480,16 @@ impl Postgres for FakePostgres {
         self.server().blocks_replay && self.world.change(&self.name, |server| std::mem::take(&mut server.blocks_replay))
     }
 
-    async fn checkpoint(&self, _: &Cancel) -> bool {
-        true
-    }
-
     async fn write_wal_record(&self, _: Deadline) {
         self.world.change(&self.name, |server| server.wal_records += 1);
+    }
+
+    async fn write_wal_marker(&self, _: bool, deadline: Deadline) -> Option<Lsn> {
+        self.observe(false, deadline).await.monitor.lsn()
+    }
+
+    async fn replication_connections(&self, _: Deadline) -> Option<Vec<ReplicationConnection>> {
+        Some(self.server().connections)
     }
 
     async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
@@ -488,12 +533,17 @@ impl Postgres for FakePostgres {
         Ok(self.synchronous_replication(deadline).await)
     }
 
+    async fn preset_synchronous_names(&self, _: &str) {}
+
     async fn nudge(&self) {
         self.world.change(&self.name, |server| server.nudges += 1);
     }
 
     async fn end_wal_receiver(&self) {}
+}
 
+#[async_trait]
+impl PostgresData for FakePostgres {
     async fn note_bootstrap(&self, begins: bool) {
         self.world.change(&self.name, |server| server.unfinished = begins);
     }
@@ -545,6 +595,10 @@ impl Postgres for FakePostgres {
         Ok(())
     }
 
+    async fn can_rewind(&self) -> bool {
+        self.server().divergence.is_some()
+    }
+
     async fn rewind(&self, source: &Upstream, _: bool, cancel: &Cancel) -> RewindOutcome {
         let outright = cancel.outright();
         tokio::select! {
@@ -576,6 +630,31 @@ impl Postgres for FakePostgres {
         Ok(())
     }
 
+    async fn read_cutover_marker(&self) -> Result<CutoverMarker, OperationFailed> {
+        Ok(self.server().cutover_marker)
+    }
+
+    async fn read_store_marker(&self) -> Option<String> {
+        self.server().store_marker
+    }
+
+    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
+        self.world.change(&self.name, |server| server.store_marker = Some(text));
+        Ok(())
+    }
+
+    async fn remove_data_directory(&self) -> Result<(), OperationFailed> {
+        self.world.change(&self.name, |server| *server = Server::default());
+        Ok(())
+    }
+
+    async fn move_data_directory_aside(&self) -> Result<(), OperationFailed> {
+        self.remove_data_directory().await
+    }
+}
+
+#[async_trait]
+impl PostgresArchive for FakePostgres {
     async fn archives_wal(&self) -> bool {
         self.server().archives
     }
@@ -588,13 +667,36 @@ impl Postgres for FakePostgres {
         Ok(())
     }
 
-    async fn remove_data_directory(&self) -> Result<(), OperationFailed> {
-        self.world.change(&self.name, |server| *server = Server::default());
-        Ok(())
+    async fn tend_archive(&self, _: &ArchiveWork, _: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
+        Ok(None)
     }
 
-    async fn move_data_directory_aside(&self) -> Result<(), OperationFailed> {
-        self.remove_data_directory().await
+    async fn first_unarchived(&self, _: Lsn) -> Option<Lsn> {
+        None
+    }
+}
+
+#[async_trait]
+impl PostgresSlots for FakePostgres {
+    async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, _: Deadline) -> Option<bool> {
+        let upstream = self.world.server(&upstream.name);
+        upstream.running.then(|| upstream.slots.contains(slot))
+    }
+
+    async fn has_synchronized_slot(&self, _: &Upstream, _: &str, _: Deadline) -> bool {
+        false
+    }
+
+    async fn oldest_wal(&self, _: Lsn) -> Option<Lsn> {
+        None
+    }
+
+    async fn leftover_failover_slots(&self, _: Deadline) -> Vec<String> {
+        Vec::new()
+    }
+
+    async fn failover_slots(&self, _: Deadline) -> Vec<String> {
+        Vec::new()
     }
 
     async fn apply_slots(&self, plan: &SlotPlan, _: Deadline) -> Vec<SlotObservation> {

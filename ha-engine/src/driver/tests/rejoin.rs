@@ -1,6 +1,7 @@
 //! How a node rejoins and what it discards, and how an agent shuts down.
 
 mod volumes;
+mod without_operator;
 
 use std::time::Duration;
 

@@ -14,6 +14,7 @@ use crate::types::server::{DivergenceFacts, ReplicationConnection};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
     pub(super) has_data: bool,
+    pub(super) cutover_marker: crate::ports::CutoverMarker,
     /// Whether this is a new cluster whose users have not been created yet.
     pub(super) unfinished: bool,
     pub(super) running: bool,

@@ -36,7 +36,7 @@ pub(crate) fn appended(existing: &str, lines: &[String]) -> String {
 /// Formats a user name so that `pg_hba.conf` matches it literally. Keywords and names with special characters are quoted.
 fn token(name: &str) -> String {
     let plain = !matches!(name, "" | "all") && name.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '$'));
-    if plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+    if plain { name.to_owned() } else { postgres_protocol::escape::escape_identifier(name) }
 }
 
 #[cfg(test)]

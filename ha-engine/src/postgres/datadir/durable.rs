@@ -5,8 +5,6 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use super::layout::sync_directory;
-
 /// Replaces `target` atomically. If it cannot be replaced (no permission on the directory, a bind mount, another owner), it is overwritten
 /// in place.
 pub(crate) fn write(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
@@ -28,29 +26,14 @@ fn may_overwrite(error: &io::Error) -> bool {
 }
 
 fn replace(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
-    let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(".quorate.tmp");
-    let temporary = target.with_file_name(name);
-    let written = write_and_rename(target, &temporary, content, mode);
-    if written.is_err() {
-        // Remove the partial file on a best-effort basis.
-        let _ = fs::remove_file(&temporary);
-    }
-    written
-}
-
-fn write_and_rename(target: &Path, temporary: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary)?;
-    file.set_permissions(mode.clone())?;
-    let (new, old) = (file.metadata()?, fs::metadata(target).ok());
-    if old.is_some_and(|old| (old.uid(), old.gid()) != (new.uid(), new.gid())) {
-        // Replacing the file would change its owner.
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(temporary, target)?;
-    sync_directory(target)
+    dcs_core::durable::replace(target, content, |file| {
+        let (new, old) = (file.metadata()?, fs::metadata(target).ok());
+        if old.is_some_and(|old| (old.uid(), old.gid()) != (new.uid(), new.gid())) {
+            // Replacing the file would change its owner.
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        file.set_permissions(mode.clone())
+    })
 }
 
 fn overwrite(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {

@@ -1,11 +1,13 @@
 //! PostgreSQL's files in a data directory, and the paths next to it.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::postgres::process::umask::is_group_readable;
+
+pub(crate) use dcs_core::durable::sync_parent as sync_directory;
 
 /// The directory at the root of a file system that belongs to `fsck`.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
@@ -29,15 +31,6 @@ pub(crate) fn sibling_path(path: &Path, extension: &str) -> PathBuf {
 /// Removes a trailing slash, so that appending a suffix to `/data/` yields `/data.failed` and not `/data/.failed`.
 pub(crate) fn without_trailing_slash(path: &Path) -> PathBuf {
     path.components().collect()
-}
-
-/// Makes the creation or removal of `target` durable.
-///
-/// # Errors
-///
-/// The sync failed.
-pub(crate) fn sync_directory(target: &Path) -> io::Result<()> {
-    target.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 /// Removes a file, a link or a directory tree, if it exists. Links are not followed.

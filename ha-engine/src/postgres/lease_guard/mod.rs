@@ -27,9 +27,6 @@ use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::SigSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The former name of [`GuardCleanup`].
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::process::GuardCleanup as Relief;
 pub use self::process::{GuardCleanup, GuardProcess, ROLE, resume};
 use self::watch::{Guard, SIGQUIT_GRACE};
 

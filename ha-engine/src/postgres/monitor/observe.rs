@@ -236,14 +236,14 @@ impl LocalPostgres {
         self.read_control_data(deadline).await.map_or_else(|_| !deadline.has_passed(), |data| !test(data))
     }
 
-    pub(crate) async fn read_history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
+    pub(crate) async fn read_history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::ZonedDateTime)> {
         let path: PathBuf = self.data_dir().join("pg_wal").join(timeline.history_file());
         let (text, written) = blocking(move || {
             let written = std::fs::metadata(&path).ok()?.modified().ok()?;
             Some((std::fs::read_to_string(&path).ok()?, written))
         })
         .await?;
-        let written = jiff::Timestamp::try_from(written).ok()?.to_zoned(jiff::tz::TimeZone::system());
+        let written = jiff::Timestamp::try_from(written).ok()?.to_zoned_datetime(jiff::tz::TimeZone::system());
         Some((history::parse(&text), written))
     }
 

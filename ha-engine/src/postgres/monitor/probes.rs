@@ -28,6 +28,7 @@ use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{HostAddress, Row, SqlError, Target};
 use crate::postgres::client::session::Session;
 use crate::postgres::locked;
+use crate::types::server::ProbeRound;
 
 /// Timeout for one query or connection attempt. A later round then tries again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -129,20 +130,13 @@ pub(crate) struct InFlight {
     was_clean: AtomicBool,
 }
 
-/// The extent of a probe round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Round {
-    Full,
-    /// Checks only whether something has begun to stall.
-    Routine,
-}
-
 impl LocalPostgres {
-    pub(crate) async fn run_probes(&self, round: Round, deadline: Deadline) -> Option<Probes> {
+    pub(crate) async fn run_probes(&self, round: ProbeRound, deadline: Deadline) -> Option<Probes> {
         let known = self.cached().postmaster.clone();
         let postmaster = known.filter(|process| process.is_postmaster() && process.is_alive())?.pid();
         let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
-        let is_routine = round == Round::Routine && probes.was_clean.load(Ordering::Relaxed) && activity::awaits_connections(postmaster);
+        let is_routine =
+            round == ProbeRound::Routine && probes.was_clean.load(Ordering::Relaxed) && activity::awaits_connections(postmaster);
         // Read the activity before the other probes run, so that their own backends do not count as activity.
         if !is_routine {
             self.read_activity(postmaster, deadline.at_most(deadline.remaining() / 2)).await;

@@ -55,15 +55,15 @@ pub(super) fn start_faults(data_dir: &Path, values: &Parameters) -> Vec<String> 
     directories
         .chain(other_data_dir.map(|path| format!("data_directory is {path}, which differs from `postgresql.data_dir`")))
         .chain(pages.map(str::to_owned))
-        .chain(shared.and_then(|kilobytes| exceeds_memory(kilobytes, &read("/proc/meminfo"))))
+        .chain(shared.and_then(exceeds_memory))
         .collect()
 }
 
 /// Returns an error message if `kilobytes` exceeds memory plus swap. The message omits the requested size, so that it stays the same when
 /// an unrelated setting changes.
-fn exceeds_memory(kilobytes: i64, meminfo: &str) -> Option<String> {
-    let field = |name: &str| meminfo.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<i64>().ok());
-    let memory = field("MemTotal:")?.saturating_add(field("SwapTotal:")?);
+fn exceeds_memory(kilobytes: i64) -> Option<String> {
+    let meminfo = <procfs::Meminfo as procfs::Current>::current().ok()?;
+    let memory = i64::try_from(meminfo.mem_total.saturating_add(meminfo.swap_total) >> 10).ok()?;
     (kilobytes > memory)
         .then(|| format!("shared_buffers and the other shared memory exceed this machine's {} MB of memory and swap", memory >> 10))
 }

@@ -177,7 +177,7 @@ impl LocalPostgres {
 }
 
 fn quoted<'a>(libraries: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-    libraries.into_iter().map(|path| format!("\"{}\"", path.replace('"', "\"\""))).collect()
+    libraries.into_iter().map(|path| postgres_protocol::escape::escape_identifier(path)).collect()
 }
 
 fn record_outcome(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {

@@ -187,8 +187,9 @@ fn check_executable(program: &str, directory: &Path) -> Result<(), Problem> {
             return runs(&path).map(|()| path).map_err(|error| format!("{program:?}: {}", error.desc()));
         }
         let search = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
-        let found = std::env::split_paths(&search).map(|entry| directory.join(entry).join(program)).find(|path| runs(path).is_ok());
-        found.ok_or_else(|| format!("{program:?} is not on the agent's PATH"))
+        // The program runs in `directory`, so relative entries start there.
+        let search = std::env::join_paths(std::env::split_paths(&search).map(|entry| directory.join(entry))).ok();
+        which::which_in(program, search, directory).map_err(|_| format!("{program:?} is not on the agent's PATH"))
     };
     let mut head = Vec::new();
     // A binary may be executable and not readable.

@@ -10,9 +10,8 @@ use std::time::Duration;
 use dcs_core::Moment;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-/// Clock ticks per second in `/proc`. This is a constant of Linux's user-space interface on all supported architectures.
-const TICKS_PER_SECOND: u64 = 100;
+use procfs::FromRead;
+use procfs::process::{Io, Status};
 
 /// The fields of `/proc/<pid>/stat` that the agent uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,32 +29,21 @@ pub(crate) struct Stat {
 impl Stat {
     /// Reads `/proc/<pid>/stat`. Returns `None` if the process does not exist.
     pub(crate) fn of(pid: i32) -> Option<Self> {
-        Self::parse(pid, &read_entry(pid, "stat")?)
-    }
-
-    /// The second field is the program's name in parentheses and may contain anything, so fields are counted from the last
-    /// closing parenthesis.
-    fn parse(pid: i32, text: &str) -> Option<Self> {
-        let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
-        Some(Self {
-            pid,
-            ended: matches!(*fields.first()?, "Z" | "X" | "x"),
-            parent: fields.get(1)?.parse().ok()?,
-            start_ticks: fields.get(19)?.parse().ok()?,
-        })
+        let stat: procfs::process::Stat = parse_entry(pid, "stat")?;
+        Some(Self { pid, parent: stat.ppid, ended: matches!(stat.state, 'Z' | 'X' | 'x'), start_ticks: stat.starttime })
     }
 
     /// Returns the start time on the boot clock, which includes time spent in suspend.
     pub(crate) fn started(&self) -> Moment {
-        Moment::from_origin(Duration::from_millis(self.start_ticks.saturating_mul(1000 / TICKS_PER_SECOND)))
+        Moment::from_origin(Duration::from_millis(self.start_ticks.saturating_mul(1000) / procfs::ticks_per_second()))
     }
 
     /// Returns the start time in seconds since the epoch.
     pub(crate) fn started_at(&self) -> Option<f64> {
-        let boot = fs::read_to_string("/proc/stat").ok()?;
-        let boot: f64 = boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-        #[expect(clippy::cast_precision_loss, reason = "ticks since boot are far below 2^52")]
-        Some(boot + self.start_ticks as f64 / TICKS_PER_SECOND as f64)
+        // `procfs::boot_time_secs` caches the value, which changes whenever the clock is set.
+        let boot = <procfs::KernelStats as procfs::CurrentSI>::current().ok()?.btime;
+        #[expect(clippy::cast_precision_loss, reason = "seconds and ticks are far below 2^52")]
+        Some(boot as f64 + self.start_ticks as f64 / procfs::ticks_per_second() as f64)
     }
 }
 
@@ -78,16 +66,14 @@ impl State {
 
 /// Returns the state of a process, and its CPU time in clock ticks.
 pub(crate) fn state_and_ticks(pid: i32) -> Option<(State, u64)> {
-    let text = read_entry(pid, "stat")?;
-    let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
-    let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
-    let state = match *fields.first()? {
-        "R" => State::Runnable,
-        "D" => State::InKernel,
-        "T" | "t" => State::Stopped,
+    let stat: procfs::process::Stat = parse_entry(pid, "stat")?;
+    let state = match stat.state {
+        'R' => State::Runnable,
+        'D' => State::InKernel,
+        'T' | 't' => State::Stopped,
         _ => State::Asleep,
     };
-    Some((state, ticks(11)?.wrapping_add(ticks(12)?)))
+    Some((state, stat.utime.wrapping_add(stat.stime)))
 }
 
 /// Returns the pids of all processes.
@@ -162,18 +148,14 @@ pub(crate) fn descendants(pid: i32) -> Vec<Stat> {
 
 /// Returns the number of bytes that `pid` has read and written so far, or `None` if its counters cannot be read.
 pub(crate) fn io_bytes(pid: i32) -> Option<u64> {
-    let text = read_entry(pid, "io")?;
-    let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
-    Some(count("rchar:")?.wrapping_add(count("wchar:")?))
+    parse_entry(pid, "io").map(|io: Io| io.rchar.wrapping_add(io.wchar))
 }
 
 /// Returns the sum of the write counters of the descendants of `pid`. It includes `write_bytes`, which also advances within one long
 /// system call, such as the single call with which `cp` copies a file.
 pub(crate) fn bytes_written_by_descendants(pid: i32) -> u64 {
-    let tables: Vec<String> = descendants(pid).iter().filter_map(|stat| read_entry(stat.pid, "io")).collect();
-    let counts = tables.iter().flat_map(|table| table.lines()).filter_map(|line| line.split_once(':'));
-    let writes = counts.filter(|(label, _)| matches!(*label, "wchar" | "write_bytes"));
-    writes.filter_map(|(_, count)| count.trim().parse().ok()).fold(0, u64::wrapping_add)
+    let counters = descendants(pid).into_iter().filter_map(|stat| parse_entry::<Io>(stat.pid, "io"));
+    counters.map(|io| io.wchar.wrapping_add(io.write_bytes)).fold(0, u64::wrapping_add)
 }
 
 /// Returns [`io_bytes`] for `pid` and each of its descendants.
@@ -198,6 +180,15 @@ pub(crate) fn read_entry(pid: i32, name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&page[..length]).into_owned())
 }
 
+fn parse_entry<T: FromRead>(pid: i32, name: &str) -> Option<T> {
+    T::from_read(read_entry(pid, name)?.as_bytes()).ok()
+}
+
+/// Reads `/proc/<pid>/status`, which can be longer than a page. The program's name in it need not be UTF-8.
+pub(crate) fn status(pid: i32) -> Option<Status> {
+    Status::from_read(String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status")).ok()?).as_bytes()).ok()
+}
+
 /// Stops `pid` so that it cannot fork, then kills it and its descendants. Returns the killed processes.
 pub(crate) fn kill_tree(pid: i32) -> Vec<Stat> {
     let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
@@ -216,9 +207,7 @@ pub(crate) fn kill_tree(pid: i32) -> Vec<Stat> {
 /// Whether the process has exited or has `SIGKILL` pending. Either way it never runs its own code again.
 pub(crate) fn is_killed(stat: &Stat) -> bool {
     const KILL: u64 = 1 << (Signal::SIGKILL as u64 - 1);
-    let status = fs::read_to_string(format!("/proc/{}/status", stat.pid)).unwrap_or_default();
-    let mut pending = status.lines().filter_map(|line| line.strip_prefix("ShdPnd:").or_else(|| line.strip_prefix("SigPnd:")));
-    pending.any(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & KILL != 0)) || !is_alive(stat)
+    status(stat.pid).is_some_and(|status| (status.shdpnd | status.sigpnd) & KILL != 0) || !is_alive(stat)
 }
 
 /// Whether the process with the pid and start time of `stat` is still alive. A zombie is not.
@@ -241,9 +230,9 @@ fn is_configuration(variable: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::path::{Path, PathBuf};
+    use std::process::{Command, Stdio};
 
-    use super::{Stat, is_alive, is_call_for, is_configuration, title};
+    use super::*;
 
     #[test]
     fn operator_variables_are_not_treated_as_configuration() {
@@ -252,9 +241,18 @@ mod tests {
     }
 
     #[test]
-    fn stat_parses_name_with_spaces_and_parentheses() {
-        let text = "42 (a) b (c) Z 7 42 42 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 98765 0 0 18446744073709551615";
-        assert_eq!(Stat::parse(42, text), Some(Stat { pid: 42, parent: 7, ended: true, start_ticks: 98_765 }));
+    fn process_is_found_whatever_its_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join(OsStr::from_bytes(b"a) Z 1 (\xff"));
+        std::os::unix::fs::symlink(which::which("sh").unwrap(), &program).unwrap();
+        let mut child = Command::new(program).stdin(Stdio::piped()).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let stat = Stat::of(pid).unwrap();
+        assert_eq!((stat.parent, stat.ended), (std::process::id().cast_signed(), false));
+        assert!(status(pid).is_some() && io_bytes(pid).is_some() && !is_killed(&stat));
+        child.kill().unwrap();
+        assert!(is_killed(&stat));
+        child.wait().unwrap();
     }
 
     #[test]

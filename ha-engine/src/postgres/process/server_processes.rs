@@ -11,6 +11,7 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs::{Current as _, SharedMemorySegments};
 
 use super::processes::{self, Stat};
 
@@ -58,11 +59,8 @@ fn may_be_hidden_orphan(pid: i32, data_dir: &Path) -> bool {
 fn is_segment_attached(data_dir: &Path) -> bool {
     let pid_file = fs::read_to_string(data_dir.join("postmaster.pid")).unwrap_or_default();
     let Some(id) = pid_file.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) else { return false };
-    let Ok(segments) = fs::read_to_string("/proc/sysvipc/shm") else { return true };
-    segments.lines().any(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        matches!(fields[..], [_key, shmid, _perms, _size, _cpid, _lpid, nattch, ..] if shmid == id && nattch != "0")
-    })
+    let Ok(segments) = SharedMemorySegments::current() else { return true };
+    segments.0.iter().any(|segment| id.parse() == Ok(segment.shmid) && segment.nattch != 0)
 }
 
 fn is_hidden(pid: i32) -> bool {
@@ -107,7 +105,6 @@ fn is_named_postgres(pid: i32) -> bool {
 }
 
 fn has_owner_of(pid: i32, data_dir: &Path) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().nth(1)?.parse::<u32>().ok());
+    let user = processes::status(pid).map(|status| status.euid);
     user.is_some() && user == fs::metadata(data_dir).ok().map(|found| found.uid())
 }

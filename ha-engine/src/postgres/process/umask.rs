@@ -17,11 +17,7 @@ use nix::sys::stat::Mode;
 pub fn inherited() -> u32 {
     static INHERITED: OnceLock<u32> = OnceLock::new();
     // The system call can read the umask only by changing it.
-    *INHERITED.get_or_init(|| {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| line.strip_prefix("Umask:"));
-        mask.and_then(|mask| u32::from_str_radix(mask.trim(), 8).ok()).unwrap_or(0o022)
-    })
+    *INHERITED.get_or_init(|| super::processes::status(std::process::id().cast_signed()).and_then(|status| status.umask).unwrap_or(0o022))
 }
 
 /// Denies other users access to the files that this process and its children create. The group keeps access if it can read `data_dir`.

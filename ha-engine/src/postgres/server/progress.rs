@@ -1,6 +1,8 @@
 //! Reads the progress of checkpoints and shutdowns from outside the server, which accepts no queries while it stops.
 
-use std::fs;
+use std::ffi::OsStr;
+
+use procfs::process::FDTarget;
 
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::wal::{self, Status};
@@ -67,27 +69,30 @@ fn child(postmaster: &Process, kind: &str) -> Option<i32> {
 /// A logical sender that waits for a confirmation opens, reads and closes its last segment in a loop. Therefore neither its I/O counters
 /// nor its open files are enough to show progress.
 pub(super) fn of_wal_sender(pid: i32, known: &SenderProgress) -> SenderProgress {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let names: Vec<String> = descriptors.filter_map(|fd| Some(fs::read_link(fd.path()).ok()?.file_name()?.to_str()?.to_owned())).collect();
-    let segment = names.iter().filter(|name| is_segment(name)).chain(&known.segment).max().cloned();
-    let sockets: Vec<&str> = names.iter().filter_map(|name| name.strip_prefix("socket:[")?.strip_suffix(']')).collect();
-    let tables = ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default());
-    let queued: u64 = tables.iter().map(|table| send_queue(table, &sockets)).sum();
-    SenderProgress { segment, queued: queued / QUEUE_STEP }
+    let process = procfs::process::Process::new(pid);
+    let targets = Vec::from_iter(process.iter().flat_map(procfs::process::Process::fd).flatten().flatten().map(|fd| fd.target));
+    let (mut segment, mut sockets) = (known.segment.clone(), Vec::new());
+    for target in targets {
+        match target {
+            FDTarget::Path(path) => {
+                segment = segment.max(path.file_name().and_then(OsStr::to_str).filter(|name| is_segment(name)).map(str::to_owned))
+            }
+            FDTarget::Socket(inode) => sockets.push(inode),
+            _ => {}
+        }
+    }
+    SenderProgress { segment, queued: process.map_or(0, |process| send_queue(&process, &sockets)) / QUEUE_STEP }
 }
 
-/// Returns the unacknowledged bytes of the sockets with these inodes, from a table such as `/proc/net/tcp`.
-fn send_queue(table: &str, inodes: &[&str]) -> u64 {
-    let queue_of = |line: &str| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let (queue, _) = fields.get(4)?.split_once(':')?;
-        inodes.contains(fields.get(9)?).then(|| u64::from_str_radix(queue, 16).ok())?
-    };
-    table.lines().filter_map(queue_of).sum()
+/// Returns the unacknowledged bytes of the TCP sockets with these inodes.
+fn send_queue(process: &procfs::process::Process, inodes: &[u64]) -> u64 {
+    let sockets = [process.tcp(), process.tcp6()].into_iter().flatten().flatten();
+    sockets.filter(|socket| inodes.contains(&socket.inode)).map(|socket| u64::from(socket.tx_queue)).sum()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream};
     use std::os::fd::AsRawFd as _;
@@ -114,19 +119,19 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut receiver, _) = listener.accept().unwrap();
-        let inode = fs::metadata(format!("/proc/self/fd/{}", sender.as_raw_fd())).unwrap().ino().to_string();
-        let queued = |inode: &str| send_queue(&fs::read_to_string("/proc/self/net/tcp").unwrap(), &[inode]);
-        assert_eq!(queued(&inode), 0);
+        let inode = fs::metadata(format!("/proc/self/fd/{}", sender.as_raw_fd())).unwrap().ino();
+        let queued = |inode| send_queue(&procfs::process::Process::myself().unwrap(), &[inode]);
+        assert_eq!(queued(inode), 0);
 
         sender.set_nonblocking(true).unwrap();
         let mut sent = 0;
         while let Ok(length) = sender.write(&[0; 1 << 16]) {
             sent += length;
         }
-        let full = queued(&inode);
-        assert!(full > QUEUE_STEP && queued("1") == 0, "{full}");
+        let full = queued(inode);
+        assert!(full > QUEUE_STEP && queued(1) == 0, "{full}");
 
         receiver.read_exact(&mut vec![0; sent]).unwrap();
-        assert!(queued(&inode) < full);
+        assert!(queued(inode) < full);
     }
 }

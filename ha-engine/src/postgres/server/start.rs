@@ -9,7 +9,7 @@ use dcs_core::model::{Role, ServerState};
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
-use crate::ports::Postgres;
+use crate::ports::postgres::PostgresProcess as _;
 use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::{files, parameters};
 use crate::postgres::datadir::data_dir;
@@ -374,7 +374,7 @@ impl LocalPostgres {
             StopOutcome::Stopped(_) if cancel.is_cancelled() => StartOutcome::Failed,
             StopOutcome::Stopped(Some(_)) if start.callback == Callback::OnRestart && start.role == Some(Role::Replica) => {
                 tracing::warn!("not starting PostgreSQL: the standby was promoted during its restart, and would start as a primary");
-                Postgres::set_role(self, Role::Demoted);
+                self.set_role(Role::Demoted);
                 StartOutcome::Failed
             }
             StopOutcome::Stopped(ended_as_primary) => {

@@ -28,13 +28,6 @@ use crate::types::server::{CallbackEvent, ControlData, ShutdownPosition, StopEve
 /// How long a server that may be hung has to complete an immediate shutdown before it is killed.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Whether a stop flushes the last commits before the shutdown checkpoint. See [`last_commit`](super::last_commit).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Commits {
-    Flush,
-    Leave,
-}
-
 /// How the wait for a stopping postmaster ended.
 enum WaitOutcome {
     Exited,
@@ -67,15 +60,6 @@ impl Progress<'_> {
 
 impl LocalPostgres {
     pub(crate) async fn stop_server(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
-        self.stop_server_with(request, Commits::Leave, events).await
-    }
-
-    pub(crate) async fn stop_server_with(
-        &self,
-        request: StopRequest,
-        commits: Commits,
-        events: Option<mpsc::Sender<StopEvent>>,
-    ) -> StopOutcome {
         // Any other stop cancels a concurrent start or restart.
         self.cached().stops += u64::from(!request.part_of_restart);
         // A switchover releases the lock, and changes the role, before the postmaster exits.
@@ -107,7 +91,7 @@ impl LocalPostgres {
             StopHook::RunUntil(deadline) => self.call_before_stop(Some(deadline)).await,
             StopHook::Skip => {}
         }
-        if commits == Commits::Flush {
+        if request.flush_commits {
             // A session that does not end must not postpone the stop's own timeout for long.
             let _ = tokio::time::timeout(request.timeout.map_or(Duration::MAX, |_| GRACE_PERIOD), self.flush_commits(&process)).await;
         }

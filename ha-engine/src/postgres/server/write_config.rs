@@ -378,8 +378,7 @@ pub(crate) fn resolve_program(program: PathBuf) -> PathBuf {
     if program.components().count() > 1 {
         return program;
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).map(|directory| directory.join(&program)).find(|file| file.is_file()).unwrap_or(program)
+    which::which(&program).unwrap_or(program)
 }
 
 #[cfg(test)]

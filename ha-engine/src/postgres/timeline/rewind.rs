@@ -239,8 +239,14 @@ impl LocalPostgres {
         if self.postmaster().await.is_none() {
             return true;
         }
-        let request =
-            StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false };
+        let request = StopRequest {
+            mode: StopMode::Fast,
+            checkpoint_first: false,
+            hook: StopHook::Run,
+            timeout: None,
+            part_of_restart: false,
+            flush_commits: false,
+        };
         matches!(self.stop_server(request, None).await, StopOutcome::Stopped(_))
     }
 

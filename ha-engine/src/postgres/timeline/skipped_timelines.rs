@@ -15,7 +15,7 @@ use dcs_core::Deadline;
 use dcs_core::model::Timeline;
 
 use crate::cancel::Cancel;
-use crate::ports::Postgres;
+use crate::ports::postgres::PostgresStatus as _;
 use crate::postgres::archiver::Archiver;
 use crate::postgres::client::connection::Target;
 use crate::postgres::client::session::Session;

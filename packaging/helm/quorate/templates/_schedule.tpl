@@ -100,9 +100,8 @@ includes a part of the day before or after them, so these two count as well.
 {{- if hasKey $months.values $month }}
   {{- $day := dateInZone "2" $time "UTC" | atoi }}
   {{- $weekday := mod (add $offset 4) 7 }}
-  {{- /* cronexpr finds the end of a month by a higher month number, so L never matches in December. */}}
-  {{- $tomorrowIsNext := gt (dateInZone "1" (add $time 86400) "UTC" | atoi) (atoi $month) }}
-  {{- $nextWeekIsNext := gt (dateInZone "1" (add $time 604800) "UTC" | atoi) (atoi $month) }}
+  {{- $tomorrowIsNext := ne (dateInZone "1" (add $time 86400) "UTC" | atoi) (atoi $month) }}
+  {{- $nextWeekIsNext := ne (dateInZone "1" (add $time 604800) "UTC" | atoi) (atoi $month) }}
 
   {{- $dayKeys := list (toString $day) (ternary "L" "" $tomorrowIsNext) }}
   {{- if and (ge $weekday 1) (le $weekday 5) }}

@@ -7,7 +7,8 @@ use std::time::Duration;
 use dcs_core::Clock;
 use dcs_core::model::{Lsn, Role, ServerState};
 use ha_engine::Cancel;
-use ha_engine::ports::{LocalState, Postgres, StartOutcome, StopMode};
+use ha_engine::ports::postgres::*;
+use ha_engine::ports::{LocalState, StartOutcome, StopMode};
 
 use crate::Name;
 use crate::model::data::{ControlState, Data};

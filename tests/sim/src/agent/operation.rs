@@ -6,9 +6,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dcs_core::model::{Role, ServerState};
 use ha_engine::Cancel;
-use ha_engine::operation::simulation::{Change, ControlFile, Machine};
-use ha_engine::operation::{Host, Operator};
-use ha_engine::ports::Postgres as _;
+use ha_engine::admin::simulation::{Change, ControlFile, Machine};
+use ha_engine::admin::{Host, Operator};
+use ha_engine::ports::postgres::*;
 use ha_engine::settings::{CommandLine, OperationSettings};
 use serde_json::Value;
 

@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use dcs_core::Deadline;
 use dcs_core::model::{Lsn, MemberName};
 use ha_engine::EngineHandle;
+use ha_engine::admin::Operator;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
 use ha_engine::health::Level;
-use ha_engine::operation::Operator;
 use ha_engine::ports::{PeerReport, Peers};
 use tokio::task::JoinSet;
 

@@ -1,4 +1,7 @@
 //! The engine's port to the simulated PostgreSQL of its node.
+//!
+//! The model has no archiver, logical consumer, failover slot, replay conflict or WAL removal. The methods for those report that there is
+//! nothing to do, so the simulation does not exercise the engine's rules for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,13 +13,21 @@ use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation, SlotObservation, Upstream};
 use ha_engine::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
-use ha_engine::decide::sync::sample::{CommitLevel, SyncSample};
 use ha_engine::health::Probes;
+use ha_engine::ports::CutoverMarker;
+use ha_engine::ports::postgres::{
+    PostgresArchive, PostgresConfig, PostgresData, PostgresProcess, PostgresReplication, PostgresSlots, PostgresStatus,
+};
 use ha_engine::ports::{
-    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
+    ArchiveReport, ArchiveWork, Backlog, Diagnosis, MissingSegment, Preflight, ProbeRound, Rejection, ReplicationConnection, TlsFiles,
+    WalSender,
+};
+use ha_engine::ports::{
+    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
     PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, ShutdownWork, SlotState, StartOutcome, StatusReport, StopEvent, StopHook,
     StopMode, StopOutcome, StopRequest, WalToKeep,
 };
+use ha_engine::ports::{CommitLevel, SyncSample};
 use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use tokio::sync::{mpsc, watch};
 
@@ -36,7 +47,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const CHECKPOINT_BEFORE_STOP: Duration = Duration::from_millis(100);
 
 #[async_trait]
-impl Postgres for LocalServer {
+impl PostgresStatus for LocalServer {
     fn local(&self) -> LocalState {
         self.local.get()
     }
@@ -47,31 +58,6 @@ impl Postgres for LocalServer {
 
     async fn postmaster_ended(&self) {
         self.until(FOREVER, &Cancel::never(), |server, _| server.process.is_none().then_some(())).await;
-    }
-
-    async fn adopt(&self, _: Deadline) -> bool {
-        let found = self.inspect(|server, _| {
-            let data = server.data.as_ref()?;
-            Some((data.standby, server.process.as_ref().map(|process| (process.accepts_queries(), process.phase == Phase::Production))))
-        });
-        match found {
-            None => {}
-            Some((standby, None)) => {
-                self.set_role(if standby { Role::Replica } else { Role::Demoted });
-                // The next start writes the configuration, without the names that the previous agent had set.
-                self.reload_names("");
-            }
-            Some((standby, Some((accepts_queries, primary)))) => {
-                // Like the real port, derive the role from the files until the server accepts queries.
-                let primary = if accepts_queries { primary } else { !standby };
-                let promoting =
-                    self.inspect(|server, _| Some(matches!(server.process.as_ref()?.phase, Phase::Promoting { .. }))) == Some(true);
-                let standby = if promoting { Role::Promoted } else { Role::Replica };
-                self.set_role(if primary { Role::Primary } else { standby });
-                self.enter(if accepts_queries { ServerState::Running } else { ServerState::Starting });
-            }
-        }
-        true
     }
 
     async fn observe(&self, with_slots: bool, _: Deadline) -> ServerObservation {
@@ -131,7 +117,7 @@ impl Postgres for LocalServer {
         Arc::new(StatusReport { read_at: self.clock.now(), server })
     }
 
-    async fn probe(&self, _: Deadline) -> Option<Probes> {
+    async fn probe(&self, _: ProbeRound, _: Deadline) -> Option<Probes> {
         self.inspect(crate::world::health::probes)
     }
 
@@ -144,22 +130,196 @@ impl Postgres for LocalServer {
         Ok(status::control_data(&control))
     }
 
-    async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
+    async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::ZonedDateTime)> {
         let lines = self.inspect(|server, _| {
             let data = server.data.as_ref()?;
             (data.wal.timeline == timeline.0 && timeline.0 > 1).then(|| status::history_lines(&data.wal))
         })?;
-        Some((lines, self.clock.wall().to_zoned(jiff::tz::TimeZone::UTC)))
+        Some((lines, self.clock.wall().to_zoned_datetime(jiff::tz::TimeZone::UTC)))
     }
 
     async fn own_timeline(&self, _: Deadline) -> Option<Timeline> {
         self.process(|process, data, _| process.accepts_queries().then_some(Timeline(data.wal.timeline)))?
     }
 
-    async fn can_rewind(&self) -> bool {
-        self.inspect(|server, _| server.data.is_some())
+    async fn checkpoint_progress(&self) -> Option<u64> {
+        self.inspect(Server::checkpoint_progress)
     }
 
+    async fn backlog(&self, _: Deadline) -> Option<Backlog> {
+        None
+    }
+
+    /// The model has no archiver process and no logical WAL sender.
+    async fn shutdown_work(&self) -> Option<ShutdownWork> {
+        self.process(|process, data, _| {
+            let mut work = ShutdownWork::default();
+            work.is_checkpointed = data.control.state == ControlState::ShutDown;
+            process.stopping.is_some_and(|stop| stop.announced || !process.hung).then_some(work)
+        })?
+    }
+}
+
+#[async_trait]
+impl PostgresConfig for LocalServer {
+    async fn apply_settings(&self, _: Arc<EffectiveSettings>, _: bool) -> bool {
+        true
+    }
+
+    fn rejected_settings(&self) -> Vec<Rejection> {
+        Vec::new()
+    }
+
+    async fn preflight(&self, _: Deadline) -> Preflight {
+        Preflight::default()
+    }
+
+    async fn preview_settings(&self, _: Arc<EffectiveSettings>, _: Deadline) -> Preflight {
+        Preflight::default()
+    }
+
+    async fn diagnose(&self, _: &[Upstream], _: Deadline) -> Diagnosis {
+        Diagnosis::default()
+    }
+
+    async fn tls_files(&self, _: Deadline) -> Option<TlsFiles> {
+        Some(TlsFiles::default())
+    }
+}
+
+#[async_trait]
+impl PostgresProcess for LocalServer {
+    async fn adopt(&self, _: Deadline) -> bool {
+        let found = self.inspect(|server, _| {
+            let data = server.data.as_ref()?;
+            Some((data.standby, server.process.as_ref().map(|process| (process.accepts_queries(), process.phase == Phase::Production))))
+        });
+        match found {
+            None => {}
+            Some((standby, None)) => {
+                self.set_role(if standby { Role::Replica } else { Role::Demoted });
+                // The next start writes the configuration, without the names that the previous agent had set.
+                self.reload_names("");
+            }
+            Some((standby, Some((accepts_queries, primary)))) => {
+                // Like the real port, derive the role from the files until the server accepts queries.
+                let primary = if accepts_queries { primary } else { !standby };
+                let promoting =
+                    self.inspect(|server, _| Some(matches!(server.process.as_ref()?.phase, Phase::Promoting { .. }))) == Some(true);
+                let standby = if promoting { Role::Promoted } else { Role::Replica };
+                self.set_role(if primary { Role::Primary } else { standby });
+                self.enter(if accepts_queries { ServerState::Running } else { ServerState::Starting });
+            }
+        }
+        true
+    }
+
+    fn set_role(&self, role: Role) {
+        if self.local().role != role {
+            self.local.update(|local| local.role = role);
+        }
+    }
+
+    fn set_state(&self, state: ServerState) {
+        self.enter(state);
+    }
+
+    fn call(&self, _: CallbackEvent) {}
+
+    async fn start(&self, role: Role, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
+        let is_standby = role != Role::Primary;
+        if is_standby {
+            self.act("starts as a standby");
+            self.world.lock().check_start_in_recovery(self.me);
+        } else {
+            self.act("starts as a primary");
+            self.world.lock().record(Event::StartedAsPrimary(self.me));
+        }
+        let launched = self.change(|server, rng, now| server.launch(is_standby, now, rng));
+        self.started(Some(role), launched, timeout.unwrap_or(START_TIMEOUT), cancel).await
+    }
+
+    async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+        let flushes = request.flush_commits;
+        let mut stop = std::pin::pin!(self.stop_server(request, events));
+        tokio::select! {
+            biased;
+            end = self.flush_last_commits(), if flushes => self.known().end_of_commits = end,
+            outcome = &mut stop => return outcome,
+        }
+        stop.await
+    }
+
+    async fn end_of_commits(&self) -> Option<Lsn> {
+        let (id, end) = self.known().end_of_commits?;
+        self.process(|process, _, _| (process.id == id).then_some(end))?
+    }
+
+    async fn blocking_wal_senders(&self) -> Vec<WalSender> {
+        Vec::new()
+    }
+
+    async fn end_wal_sender(&self, _: i32) {}
+
+    async fn fence(&self, deadline: Deadline) -> bool {
+        self.stop(StopRequest::immediate(deadline.remaining()), None).await != StopOutcome::Failed
+    }
+
+    fn halt(&self) {}
+
+    async fn kill_orphans(&self, _: Deadline) -> bool {
+        self.change(|server, _, _| {
+            server.orphan = None;
+            server.process.is_none()
+        })
+    }
+
+    async fn restart(&self, checkpoint_first: bool, timeout: Duration, cancel: &Cancel) -> StartOutcome {
+        let request = StopRequest {
+            mode: StopMode::Fast,
+            checkpoint_first,
+            hook: StopHook::Run,
+            timeout: None,
+            part_of_restart: true,
+            flush_commits: false,
+        };
+        self.enter(ServerState::Restarting);
+        let was_standby = self.local().role == Role::Replica;
+        let stopped = self.stop(request, None).await;
+        let was_promoted = was_standby && matches!(stopped, StopOutcome::Stopped(Some(_)));
+        if was_promoted {
+            self.set_role(Role::Demoted);
+        }
+        // The real port refuses every start of such data. Here the other starts do not, so that SAF12 checks the rules that order them.
+        let is_half_rewound = self.inspect(|server, _| server.data.as_ref().is_some_and(|data| data.half_rewound));
+        if stopped == StopOutcome::Failed || was_promoted || is_half_rewound || cancel.is_cancelled() {
+            self.enter(ServerState::RestartFailed);
+            return StartOutcome::Failed;
+        }
+        let standby = self.inspect(|server, _| server.data.as_ref().is_some_and(|data| data.standby || data.label));
+        if !standby {
+            self.world.lock().record(Event::StartedAsPrimary(self.me));
+        }
+        let launched = self.change(|server, rng, now| server.launch(standby, now, rng));
+        self.started(None, launched, timeout, cancel).await
+    }
+
+    async fn checkpoint(&self, cancel: &Cancel) -> bool {
+        let span = Duration::from_millis(self.world.lock().rng.u64(50..3_000));
+        let is_current = || self.process(|process, data, _| process.stopping.is_none() && is_checkpointed(process, data)) == Some(true);
+        if !is_current() {
+            self.run_checkpoint(span, FOREVER, cancel).await;
+        }
+        is_current()
+    }
+
+    async fn flush_buffers(&self, limit: Option<Duration>) {
+        self.run_checkpoint(CHECKPOINT_BEFORE_STOP, limit.unwrap_or(FOREVER), &Cancel::never()).await;
+    }
+}
+
+#[async_trait]
+impl PostgresReplication for LocalServer {
     async fn observe_divergence(&self, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive> {
         compare(self, leader, deadline).await
     }
@@ -184,41 +344,346 @@ impl Postgres for LocalServer {
         query(self, &upstream.name, deadline, |_, _| ()).await.is_some()
     }
 
+    async fn missing_segment(&self, _: &Upstream, _: Option<Lsn>, _: &Cancel) -> Result<Option<MissingSegment>, OperationFailed> {
+        Ok(None)
+    }
+
+    fn set_cluster_timeline(&self, _: Option<Timeline>) {}
+
+    async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
+        let upstream = plan.upstream.as_ref().and_then(|upstream| crate::name_of(&upstream.name));
+        self.note(&format!("follows {}", upstream.unwrap_or("nobody")));
+        let exists = self.change(|server, _, now| {
+            let Some(data) = &mut server.data else { return false };
+            (data.upstream, data.slot) = (upstream, plan.slot.clone());
+            if !reload_only {
+                data.names.clear();
+            }
+            if let Some(process) = &mut server.process {
+                process.receiver.next_attempt = now;
+            }
+            true
+        });
+        if !exists {
+            return StartOutcome::Failed;
+        }
+        if reload_only {
+            self.set_role(plan.role);
+            return StartOutcome::Running;
+        }
+        if self.inspect(|server, _| server.process.is_some()) {
+            let request = StopRequest {
+                mode: StopMode::Fast,
+                checkpoint_first: false,
+                hook: StopHook::Run,
+                timeout: None,
+                part_of_restart: true,
+                flush_commits: false,
+            };
+            self.enter(ServerState::Restarting);
+            if self.stop(request, None).await == StopOutcome::Failed {
+                return StartOutcome::Failed;
+            }
+        }
+        if cancel.is_cancelled() {
+            self.enter(ServerState::StartFailed);
+            return StartOutcome::Failed;
+        }
+        self.start(plan.role, timeout, cancel).await
+    }
+
+    async fn run_pre_promote(&self, cancel: &Cancel) -> bool {
+        self.until(FOREVER, cancel, |server, _| (!server.pre_promote_hangs).then_some(())).await.is_some()
+    }
+
+    async fn skip_timelines(&self, taken: Timeline, _: Deadline) {
+        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.known_timeline = data.known_timeline.max(taken.0)));
+    }
+
+    async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome {
+        if cancel.is_cancelled() {
+            return PromoteOutcome::Cancelled;
+        }
+        self.act("requests its promotion");
+        self.transition(Transition::PromotionRequested);
+        self.world.lock().check_promotion_request(self.me);
+        if !self.change(|server, rng, now| server.promote(now, rng)) {
+            return PromoteOutcome::Failed;
+        }
+        self.set_role(Role::Promoted);
+        let done = |server: &Server, _: Duration| match &server.process {
+            None => Some(false),
+            Some(process) => (process.phase == Phase::Production).then_some(true),
+        };
+        match self.until(limit, cancel, done).await {
+            Some(true) => {
+                self.set_role(Role::Primary);
+                PromoteOutcome::Promoted
+            }
+            Some(false) => PromoteOutcome::Failed,
+            None => PromoteOutcome::Requested,
+        }
+    }
+
+    async fn resume_replay(&self, _: Deadline) {}
+
+    async fn end_replay_conflict(&self, _: Deadline) -> bool {
+        false
+    }
+
+    async fn write_wal_record(&self, _: Deadline) {
+        self.change(|server, _, now| {
+            if server.is_writable(now)
+                && let Some(data) = &mut server.data
+            {
+                data.wal.append(Kind::Noop, 40);
+            }
+        });
+    }
+
+    async fn write_wal_marker(&self, _: bool, deadline: Deadline) -> Option<Lsn> {
+        let flushed = self.process(|process, data, now| process.is_writable(now).then_some(data.wal.flushed))??;
+        self.write_wal_record(deadline).await;
+        Some(Lsn(flushed + 1))
+    }
+
+    async fn replication_connections(&self, _: Deadline) -> Option<Vec<ReplicationConnection>> {
+        None
+    }
+
+    async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
+        tokio::time::sleep(QUERY).await;
+        self.process(|process, data, now| {
+            let accepts_queries = process.accepts_queries() && process.phase == Phase::Production;
+            let loaded = now.saturating_sub(process.names_loaded_at) >= RELOADED && process.new_names.is_none();
+            accepts_queries.then(|| SyncSample {
+                level: CommitLevel::Flush,
+                names: process.names_text.clone(),
+                settled: loaded && (process.names_text.is_empty() || self.knows_that_commits_wait(process, now)),
+                flushed: Lsn(data.wal.flushed),
+                commits_wait: process.commits.iter().any(|commit| commit.waits),
+                walsenders: status::walsenders(process),
+            })
+        })?
+    }
+
+    async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
+        let wanted = text.unwrap_or_default().to_owned();
+        let runs = self.local().state == ServerState::Running;
+        self.note(&format!("synchronous_standby_names = '{wanted}'"));
+        self.transition(Transition::NamesSet);
+        if !runs {
+            self.change(|server, _, _| {
+                if let Some(data) = &mut server.data {
+                    data.names.clone_from(&wanted);
+                }
+            });
+            return Err(OperationFailed("PostgreSQL is not running".to_owned()));
+        }
+        if self.process(|process, _, _| process.names_text == wanted && process.new_names.is_none()) == Some(true) {
+            self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.names.clone_from(&wanted)));
+        } else {
+            self.reload_names(&wanted);
+        }
+        let primary = self.local().role == Role::Primary;
+        while !deadline.has_passed() {
+            if primary {
+                if let Some(sample) = self.synchronous_replication(deadline).await.filter(|sample| sample.settled && sample.names == wanted)
+                {
+                    return Ok(Some(sample));
+                }
+            } else if self.process(|process, _, now| {
+                process.names_text == wanted && (wanted.is_empty() || self.knows_that_commits_wait(process, now))
+            }) == Some(true)
+            {
+                return Ok(None);
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Err(OperationFailed("the server does not have it yet".to_owned()))
+    }
+
+    async fn preset_synchronous_names(&self, text: &str) {
+        self.reload_names(text);
+    }
+
+    async fn nudge(&self) {
+        self.change(|server, _, now| {
+            if let Some(process) = &mut server.process {
+                process.receiver.next_attempt = now;
+            }
+        });
+    }
+
+    /// Does nothing: simulated WAL receivers time out on their own.
+    async fn end_wal_receiver(&self) {}
+}
+
+#[async_trait]
+impl PostgresData for LocalServer {
+    /// Does nothing: no agent is killed before the initial cluster is complete.
+    async fn note_bootstrap(&self, _: bool) {}
+
+    async fn bootstrap(&self, _: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+        self.enter(ServerState::InitializingNewCluster);
+        tokio::time::sleep(Duration::from_millis(700)).await;
+        self.change(|server, rng, _| {
+            if server.process.is_none() {
+                server.data = Some(Data::new(7_000_000_000_000_000_000 + rng.u64(0..1_000_000)));
+            }
+        });
+        match self.start(Role::Primary, None, cancel).await {
+            StartOutcome::Running => Ok(()),
+            _ => Err(OperationFailed("the new server did not start".to_owned())),
+        }
+    }
+
+    async fn post_bootstrap(&self, _: &BootstrapSettings, _: &Cancel) -> Result<(), OperationFailed> {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        Ok(())
+    }
+
+    async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
+        copy(self, source, cancel).await
+    }
+
+    async fn claim_data(&self) -> Result<(), OperationFailed> {
+        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.copied = false));
+        Ok(())
+    }
+
+    async fn can_rewind(&self) -> bool {
+        self.inspect(|server, _| server.data.is_some())
+    }
+
+    async fn rewind(&self, source: &Upstream, checkpointed: bool, cancel: &Cancel) -> RewindOutcome {
+        rewind(self, source, checkpointed, cancel).await
+    }
+
+    async fn keep_wal(&self, _: &WalToKeep, _: &Cancel) -> Result<KeptWal, OperationFailed> {
+        Err(OperationFailed("there is no place to keep it".to_owned()))
+    }
+
+    async fn single_user_recovery(&self, _: &Cancel) -> Result<(), OperationFailed> {
+        self.note("single-user recovery");
+        self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
+        tokio::time::sleep(Duration::from_millis(900)).await;
+        self.change(|server, _, _| match (&server.process, &mut server.data) {
+            (None, Some(data)) if !server.fails_to_start => {
+                data.wal.flush();
+                data.standby = false;
+                data.shutdown_checkpoint();
+                Ok(())
+            }
+            _ => Err(OperationFailed("the data directory is in use".to_owned())),
+        })
+    }
+
+    async fn read_cutover_marker(&self) -> Result<CutoverMarker, OperationFailed> {
+        // Only an agent without an operator reads it, and a scenario with an operation gives every agent one.
+        Ok(CutoverMarker::default())
+    }
+
+    async fn read_store_marker(&self) -> Option<String> {
+        self.inspect(|server, _| server.data.as_ref()?.store_marker.clone())
+    }
+
+    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
+        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.store_marker = Some(text.clone())));
+        Ok(())
+    }
+
+    async fn remove_data_directory(&self) -> Result<(), OperationFailed> {
+        remove(self)
+    }
+
+    async fn move_data_directory_aside(&self) -> Result<(), OperationFailed> {
+        remove(self)
+    }
+}
+
+#[async_trait]
+impl PostgresArchive for LocalServer {
+    async fn archives_wal(&self) -> bool {
+        false
+    }
+
+    async fn archive_shutdown_checkpoint(&self, _: &Cancel) -> Result<(), OperationFailed> {
+        Err(OperationFailed("there is no archive".to_owned()))
+    }
+
+    async fn tend_archive(&self, _: &ArchiveWork, _: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
+        Ok(None)
+    }
+
+    async fn first_unarchived(&self, _: Lsn) -> Option<Lsn> {
+        None
+    }
+}
+
+#[async_trait]
+impl PostgresSlots for LocalServer {
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
         query(self, &upstream.name, deadline, |_, data| data.slots.contains_key(slot)).await
     }
 
-    fn set_role(&self, role: Role) {
-        if self.local().role != role {
-            self.local.update(|local| local.role = role);
+    async fn has_synchronized_slot(&self, _: &Upstream, _: &str, _: Deadline) -> bool {
+        false
+    }
+
+    async fn oldest_wal(&self, _: Lsn) -> Option<Lsn> {
+        None
+    }
+
+    async fn leftover_failover_slots(&self, _: Deadline) -> Vec<String> {
+        Vec::new()
+    }
+
+    async fn failover_slots(&self, _: Deadline) -> Vec<String> {
+        Vec::new()
+    }
+
+    async fn apply_slots(&self, plan: &SlotPlan, _: Deadline) -> Vec<SlotObservation> {
+        if !plan.drop.is_empty() {
+            let dropped: Vec<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
+            self.act(&format!("drops the slots {dropped:?}"));
+            dropped.iter().for_each(|slot| self.world.lock().check_slot_dropped(self.me, slot));
         }
+        self.change(|server, _, _| {
+            let (Some(data), Some(process)) = (&mut server.data, &server.process) else { return Vec::new() };
+            let dropped: BTreeSet<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
+            data.slots.retain(|name, _| !dropped.contains(name.as_str()) || process.walsenders.contains_key(name.as_str()));
+            for name in &plan.create {
+                data.slots.entry(name.clone()).or_insert(data.wal.replayed);
+            }
+            for (name, target) in &plan.advance {
+                if let Some(position) = data.slots.get_mut(name) {
+                    *position = (*position).max(target.0);
+                }
+            }
+            status::physical_slots(data, process)
+        })
     }
 
-    fn set_state(&self, state: ServerState) {
-        self.enter(state);
+    async fn tend_logical_slots(&self, _: &LogicalWork, _: &Cancel) -> LogicalReport {
+        LogicalReport::default()
     }
 
-    fn call(&self, _: CallbackEvent) {}
-
-    async fn apply_settings(&self, _: Arc<EffectiveSettings>, _: bool) -> bool {
-        true
+    async fn read_logical_slots(&self, _: &Upstream, _: &[LogicalSlot], _: Deadline) -> Result<Vec<SlotState>, OperationFailed> {
+        Ok(Vec::new())
     }
 
-    async fn start(&self, role: Role, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
-        self.act("starts as a standby");
-        self.world.lock().check_start_in_recovery(self.me);
-        let launched = self.change(|server, rng, now| server.launch(true, now, rng));
-        self.started(Some(role), launched, timeout.unwrap_or(START_TIMEOUT), cancel).await
+    async fn write_logical_slots(&self, _: Vec<SlotState>) -> Result<(), OperationFailed> {
+        Ok(())
     }
 
-    async fn start_as_primary(&self, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
-        self.act("starts as a primary");
-        self.world.lock().record(Event::StartedAsPrimary(self.me));
-        let launched = self.change(|server, rng, now| server.launch(false, now, rng));
-        self.started(Some(Role::Primary), launched, timeout.unwrap_or(START_TIMEOUT), cancel).await
+    async fn enforce_feedback(&self, _: bool) -> Result<(), OperationFailed> {
+        Ok(())
     }
+}
 
-    async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+impl LocalServer {
+    async fn stop_server(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
         // A leader that has lost the store gives up its lease.
         if matches!(request.hook, StopHook::RunUntil(_)) {
             self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
@@ -284,352 +749,5 @@ impl Postgres for LocalServer {
         }
         let position = self.inspect(|server, _| if server.process.is_none() { clean(server) } else { None });
         StopOutcome::Stopped(position.filter(|_| request.mode == StopMode::Fast))
-    }
-
-    async fn flush_and_stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
-        let mut stop = self.stop(request, events);
-        tokio::select! {
-            biased;
-            end = self.flush_last_commits() => self.known().end_of_commits = end,
-            outcome = &mut stop => return outcome,
-        }
-        stop.await
-    }
-
-    async fn end_of_commits(&self) -> Option<Lsn> {
-        let (id, end) = self.known().end_of_commits?;
-        self.process(|process, _, _| (process.id == id).then_some(end))?
-    }
-
-    async fn checkpoint_progress(&self) -> Option<u64> {
-        self.inspect(Server::checkpoint_progress)
-    }
-
-    /// The model has no archiver process and no logical WAL sender.
-    async fn shutdown_work(&self) -> Option<ShutdownWork> {
-        self.process(|process, data, _| {
-            let mut work = ShutdownWork::default();
-            work.is_checkpointed = data.control.state == ControlState::ShutDown;
-            process.stopping.is_some_and(|stop| stop.announced || !process.hung).then_some(work)
-        })?
-    }
-
-    async fn kill_orphans(&self, _: Deadline) -> bool {
-        self.change(|server, _, _| {
-            server.orphan = None;
-            server.process.is_none()
-        })
-    }
-
-    async fn write_wal_marker(&self, _: bool, deadline: Deadline) -> Option<Lsn> {
-        let flushed = self.process(|process, data, now| process.is_writable(now).then_some(data.wal.flushed))??;
-        self.write_wal_record(deadline).await;
-        Some(Lsn(flushed + 1))
-    }
-
-    async fn read_store_marker(&self) -> Option<String> {
-        self.inspect(|server, _| server.data.as_ref()?.store_marker.clone())
-    }
-
-    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
-        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.store_marker = Some(text.clone())));
-        Ok(())
-    }
-
-    async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
-        let request =
-            StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: true };
-        self.enter(ServerState::Restarting);
-        let was_standby = self.local().role == Role::Replica;
-        let stopped = self.stop(request, None).await;
-        let was_promoted = was_standby && matches!(stopped, StopOutcome::Stopped(Some(_)));
-        if was_promoted {
-            self.set_role(Role::Demoted);
-        }
-        // The real port refuses every start of such data. Here the other starts do not, so that SAF12 checks the rules that order them.
-        let is_half_rewound = self.inspect(|server, _| server.data.as_ref().is_some_and(|data| data.half_rewound));
-        if stopped == StopOutcome::Failed || was_promoted || is_half_rewound || cancel.is_cancelled() {
-            self.enter(ServerState::RestartFailed);
-            return StartOutcome::Failed;
-        }
-        let standby = self.inspect(|server, _| server.data.as_ref().is_some_and(|data| data.standby || data.label));
-        if !standby {
-            self.world.lock().record(Event::StartedAsPrimary(self.me));
-        }
-        let launched = self.change(|server, rng, now| server.launch(standby, now, rng));
-        self.started(None, launched, timeout, cancel).await
-    }
-
-    async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
-        let upstream = plan.upstream.as_ref().and_then(|upstream| crate::name_of(&upstream.name));
-        self.note(&format!("follows {}", upstream.unwrap_or("nobody")));
-        let exists = self.change(|server, _, now| {
-            let Some(data) = &mut server.data else { return false };
-            (data.upstream, data.slot) = (upstream, plan.slot.clone());
-            if !reload_only {
-                data.names.clear();
-            }
-            if let Some(process) = &mut server.process {
-                process.receiver.next_attempt = now;
-            }
-            true
-        });
-        if !exists {
-            return StartOutcome::Failed;
-        }
-        if reload_only {
-            self.set_role(plan.role);
-            return StartOutcome::Running;
-        }
-        if self.inspect(|server, _| server.process.is_some()) {
-            let request =
-                StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: true };
-            self.enter(ServerState::Restarting);
-            if self.stop(request, None).await == StopOutcome::Failed {
-                return StartOutcome::Failed;
-            }
-        }
-        if cancel.is_cancelled() {
-            self.enter(ServerState::StartFailed);
-            return StartOutcome::Failed;
-        }
-        self.start(plan.role, timeout, cancel).await
-    }
-
-    async fn run_pre_promote(&self, cancel: &Cancel) -> bool {
-        self.until(FOREVER, cancel, |server, _| (!server.pre_promote_hangs).then_some(())).await.is_some()
-    }
-
-    async fn skip_timelines(&self, taken: Timeline, _: Deadline) {
-        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.known_timeline = data.known_timeline.max(taken.0)));
-    }
-
-    async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome {
-        if cancel.is_cancelled() {
-            return PromoteOutcome::Cancelled;
-        }
-        self.act("requests its promotion");
-        self.transition(Transition::PromotionRequested);
-        self.world.lock().check_promotion_request(self.me);
-        if !self.change(|server, rng, now| server.promote(now, rng)) {
-            return PromoteOutcome::Failed;
-        }
-        self.set_role(Role::Promoted);
-        let done = |server: &Server, _: Duration| match &server.process {
-            None => Some(false),
-            Some(process) => (process.phase == Phase::Production).then_some(true),
-        };
-        match self.until(limit, cancel, done).await {
-            Some(true) => {
-                self.set_role(Role::Primary);
-                PromoteOutcome::Promoted
-            }
-            Some(false) => PromoteOutcome::Failed,
-            None => PromoteOutcome::Requested,
-        }
-    }
-
-    async fn resume_replay(&self, _: Deadline) {}
-
-    async fn checkpoint(&self, cancel: &Cancel) -> bool {
-        let span = Duration::from_millis(self.world.lock().rng.u64(50..3_000));
-        let is_current = || self.process(|process, data, _| process.stopping.is_none() && is_checkpointed(process, data)) == Some(true);
-        if !is_current() {
-            self.run_checkpoint(span, FOREVER, cancel).await;
-        }
-        is_current()
-    }
-
-    async fn flush_buffers(&self, limit: Option<Duration>) -> bool {
-        self.run_checkpoint(CHECKPOINT_BEFORE_STOP, limit.unwrap_or(FOREVER), &Cancel::never()).await;
-        true
-    }
-
-    async fn write_wal_record(&self, _: Deadline) {
-        self.change(|server, _, now| {
-            if server.is_writable(now)
-                && let Some(data) = &mut server.data
-            {
-                data.wal.append(Kind::Noop, 40);
-            }
-        });
-    }
-
-    async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
-        tokio::time::sleep(QUERY).await;
-        self.process(|process, data, now| {
-            let accepts_queries = process.accepts_queries() && process.phase == Phase::Production;
-            let loaded = now.saturating_sub(process.names_loaded_at) >= RELOADED && process.new_names.is_none();
-            accepts_queries.then(|| SyncSample {
-                level: CommitLevel::Flush,
-                names: process.names_text.clone(),
-                settled: loaded && (process.names_text.is_empty() || self.knows_that_commits_wait(process, now)),
-                flushed: Lsn(data.wal.flushed),
-                commits_wait: process.commits.iter().any(|commit| commit.waits),
-                walsenders: status::walsenders(process),
-            })
-        })?
-    }
-
-    async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
-        let wanted = text.unwrap_or_default().to_owned();
-        let runs = self.local().state == ServerState::Running;
-        self.note(&format!("synchronous_standby_names = '{wanted}'"));
-        self.transition(Transition::NamesSet);
-        if !runs {
-            self.change(|server, _, _| {
-                if let Some(data) = &mut server.data {
-                    data.names.clone_from(&wanted);
-                }
-            });
-            return Err(OperationFailed("PostgreSQL is not running".to_owned()));
-        }
-        if self.process(|process, _, _| process.names_text == wanted && process.new_names.is_none()) == Some(true) {
-            self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.names.clone_from(&wanted)));
-        } else {
-            self.reload_names(&wanted);
-        }
-        let primary = self.local().role == Role::Primary;
-        while !deadline.has_passed() {
-            if primary {
-                if let Some(sample) = self.synchronous_replication(deadline).await.filter(|sample| sample.settled && sample.names == wanted)
-                {
-                    return Ok(Some(sample));
-                }
-            } else if self.process(|process, _, now| {
-                process.names_text == wanted && (wanted.is_empty() || self.knows_that_commits_wait(process, now))
-            }) == Some(true)
-            {
-                return Ok(None);
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        Err(OperationFailed("the server does not have it yet".to_owned()))
-    }
-
-    async fn preset_synchronous_names(&self, text: &str) -> bool {
-        self.reload_names(text);
-        true
-    }
-
-    async fn nudge(&self) {
-        self.change(|server, _, now| {
-            if let Some(process) = &mut server.process {
-                process.receiver.next_attempt = now;
-            }
-        });
-    }
-
-    /// Does nothing: simulated WAL receivers time out on their own.
-    async fn end_wal_receiver(&self) {}
-
-    /// Does nothing: no agent is killed before the initial cluster is complete.
-    async fn note_bootstrap(&self, _: bool) {}
-
-    async fn bootstrap(&self, _: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.enter(ServerState::InitializingNewCluster);
-        tokio::time::sleep(Duration::from_millis(700)).await;
-        self.change(|server, rng, _| {
-            if server.process.is_none() {
-                server.data = Some(Data::new(7_000_000_000_000_000_000 + rng.u64(0..1_000_000)));
-            }
-        });
-        match self.start_as_primary(None, cancel).await {
-            StartOutcome::Running => Ok(()),
-            _ => Err(OperationFailed("the new server did not start".to_owned())),
-        }
-    }
-
-    async fn post_bootstrap(&self, _: &BootstrapSettings, _: &Cancel) -> Result<(), OperationFailed> {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        Ok(())
-    }
-
-    async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
-        copy(self, source, cancel).await
-    }
-
-    async fn claim_data(&self) -> Result<(), OperationFailed> {
-        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.copied = false));
-        Ok(())
-    }
-
-    async fn rewind(&self, source: &Upstream, checkpointed: bool, cancel: &Cancel) -> RewindOutcome {
-        rewind(self, source, checkpointed, cancel).await
-    }
-
-    async fn single_user_recovery(&self, _: &Cancel) -> Result<(), OperationFailed> {
-        self.note("single-user recovery");
-        self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
-        tokio::time::sleep(Duration::from_millis(900)).await;
-        self.change(|server, _, _| match (&server.process, &mut server.data) {
-            (None, Some(data)) if !server.fails_to_start => {
-                data.wal.flush();
-                data.standby = false;
-                data.shutdown_checkpoint();
-                Ok(())
-            }
-            _ => Err(OperationFailed("the data directory is in use".to_owned())),
-        })
-    }
-
-    async fn remove_data_directory(&self) -> Result<(), OperationFailed> {
-        remove(self)
-    }
-
-    async fn move_data_directory_aside(&self) -> Result<(), OperationFailed> {
-        remove(self)
-    }
-
-    async fn apply_slots(&self, plan: &SlotPlan, _: Deadline) -> Vec<SlotObservation> {
-        if !plan.drop.is_empty() {
-            let dropped: Vec<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
-            self.act(&format!("drops the slots {dropped:?}"));
-            dropped.iter().for_each(|slot| self.world.lock().check_slot_dropped(self.me, slot));
-        }
-        self.change(|server, _, _| {
-            let (Some(data), Some(process)) = (&mut server.data, &server.process) else { return Vec::new() };
-            let dropped: BTreeSet<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
-            data.slots.retain(|name, _| !dropped.contains(name.as_str()) || process.walsenders.contains_key(name.as_str()));
-            for name in &plan.create {
-                data.slots.entry(name.clone()).or_insert(data.wal.replayed);
-            }
-            for (name, target) in &plan.advance {
-                if let Some(position) = data.slots.get_mut(name) {
-                    *position = (*position).max(target.0);
-                }
-            }
-            status::physical_slots(data, process)
-        })
-    }
-
-    // ---- features that no scenario uses ------------------------------------------------------------------------------
-
-    async fn keep_wal(&self, _: &WalToKeep, _: &Cancel) -> Result<KeptWal, OperationFailed> {
-        Err(OperationFailed("there is no place to keep it".to_owned()))
-    }
-
-    async fn archives_wal(&self) -> bool {
-        false
-    }
-
-    async fn archive_shutdown_checkpoint(&self, _: &Cancel) -> Result<(), OperationFailed> {
-        Err(OperationFailed("there is no archive".to_owned()))
-    }
-
-    async fn tend_logical_slots(&self, _: &LogicalWork, _: &Cancel) -> LogicalReport {
-        LogicalReport::default()
-    }
-
-    async fn read_logical_slots(&self, _: &Upstream, _: &[LogicalSlot], _: Deadline) -> Result<Vec<SlotState>, OperationFailed> {
-        Ok(Vec::new())
-    }
-
-    async fn write_logical_slots(&self, _: Vec<SlotState>) -> Result<(), OperationFailed> {
-        Ok(())
-    }
-
-    async fn enforce_feedback(&self, _: bool) -> Result<(), OperationFailed> {
-        Ok(())
     }
 }

@@ -6,9 +6,9 @@ use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Role, ServerState, Timeline};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::Upstream;
+use ha_engine::ports::postgres::*;
 use ha_engine::ports::{
-    CloneSource, DivergenceFacts, Inconclusive, OperationFailed, Postgres as _, RewindOutcome, StopHook, StopMode, StopRequest,
-    TimelineCollision,
+    CloneSource, DivergenceFacts, Inconclusive, OperationFailed, RewindOutcome, StopHook, StopMode, StopRequest, TimelineCollision,
 };
 
 use super::local::{FOREVER, LocalServer, QUERY};
@@ -83,7 +83,14 @@ pub(super) async fn rewind(me: &LocalServer, source: &Upstream, checkpointed: bo
             format!("SAF13: {} wants to rewind from {}, which does not say that it has finished its checkpoint", me.me, source.name);
         me.world.lock().violation(message);
     }
-    let stop = StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false };
+    let stop = StopRequest {
+        mode: StopMode::Fast,
+        checkpoint_first: false,
+        hook: StopHook::Run,
+        timeout: None,
+        part_of_restart: false,
+        flush_commits: false,
+    };
     me.stop(stop, None).await;
     // Query the source first, because its member key may predate another promotion.
     if try_query(&me.world.lock(), me.me, &source.name, is_checkpointed) != Some(true) {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fastrand::Rng;
-use ha_engine::decide::sync::names::{Kind as NamesKind, StandbyNames};
-use ha_engine::decide::sync::sample::SyncWord;
+use ha_engine::decide::sync_names::{Kind as NamesKind, StandbyNames};
 use ha_engine::ports::StopMode;
+use ha_engine::ports::SyncWord;
 
 use super::checkpointer::{Checkpointer, Load};
 use super::data::{ControlState, Data, OperationFiles};

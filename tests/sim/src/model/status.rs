@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use ha_engine::decide::observation::{Monitor, PrimaryMonitor, SlotObservation, StandbyMonitor};
-use ha_engine::decide::sync::sample::Walsender;
+use ha_engine::ports::Walsender;
 use ha_engine::ports::{ControlData, ShutdownPosition};
 
 use super::data::{Control, Data};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ha_engine::RestartRequest;
-use ha_engine::operation::{RecoveryTarget, Request};
+use ha_engine::admin::{RecoveryTarget, Request};
 
 use super::{Simulation, operators, rollback};
 use crate::model::data::{Data, OLD_MAJOR};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use ha_engine::operation::Phase;
+use ha_engine::admin::Phase;
 
 use super::changes::{Change, StoreKey};
 use super::faults::{Fault, FaultKind, Target, TestWrites, millis};

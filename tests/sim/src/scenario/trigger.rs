@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use ha_engine::operation::Phase;
+use ha_engine::admin::Phase;
 
 use super::faults::FaultKind;
 use crate::Name;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ha_engine::operation::{Backups as Stored, Operation};
+use ha_engine::admin::{Backups as Stored, Operation};
 
 use super::exemption::Exemption;
 use super::{GUARD, Inner, RESUME_GRACE};

@@ -52,7 +52,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use ha_engine::operation::Operation;
+use ha_engine::admin::Operation;
 
 use super::backups::Backups;
 use super::exemption::{Exemption, Used};

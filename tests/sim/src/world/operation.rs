@@ -2,7 +2,7 @@
 //!
 //! The simulation does not model `pg_upgrade`, `--keep` or `--go-back`.
 
-use ha_engine::operation::{Operation, Phase, Request};
+use ha_engine::admin::{Operation, Phase, Request};
 
 use super::Inner;
 use super::exemption::Exemption;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use ha_engine::admin::Phase::*;
 use ha_engine::decide::journal::Rule;
-use ha_engine::operation::Phase::*;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ha_engine::operation::Phase::{Done, Stopping};
+use ha_engine::admin::Phase::{Done, Stopping};
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;

@@ -4,6 +4,7 @@
 pub(crate) mod archive;
 mod catalogue;
 mod generated;
+mod releases;
 mod schedule;
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The current agent continues from the `operation` key and the cutover markers written by earlier releases.
+//! The current agent continues from the `operation` key and the cutover markers written by the last release.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -6,10 +6,21 @@ use tests::{Agent, Cluster, StoreKind};
 
 use super::restore::mark;
 use super::{ARCHIVE, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_logs, eventually_parked, major, start};
-use crate::upgrade::{FOURTH, THIRD, released_agent};
+use crate::releases::Release;
 
-/// The releases that have cluster operations.
-const RELEASES: [&str; 2] = [THIRD, FOURTH];
+/// Records the `operation` key and each node's marker files in the fixture `name`.
+async fn record(cluster: &Cluster, release: &Release, name: &str) -> Result<()> {
+    let key = cluster.store.get(&cluster.key("operation")).await?.context("there is no `operation` key")?;
+    release.record_text(&format!("{name}/operation"), &key)?;
+    for node in cluster.nodes() {
+        for marker in ["data.cutover", "data.volumes", "data/quorate.store", "data/quorate.indexes"] {
+            if let Ok(text) = std::fs::read_to_string(node.data_dir.with_file_name(marker)) {
+                release.record_text(&format!("{name}/{}/{marker}", node.name), &text)?;
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Reads the `operation` key and each node's cutover marker.
 async fn stored(cluster: &Cluster) -> Result<Vec<Value>> {
@@ -41,18 +52,12 @@ async fn replace_agents(cluster: &Cluster) -> Result<()> {
 /// The markers name the new binaries and keep the retained standby parked. The key has the state that `--go-back` needs.
 #[scenario(extended)]
 async fn upgrade_by_older_release_can_be_rolled_back() -> Result<()> {
-    for release in RELEASES {
-        roll_back_upgrade(release).await.context(release)?;
-    }
-    Ok(())
-}
-
-async fn roll_back_upgrade(release: &str) -> Result<()> {
-    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(release)) else { return Ok(()) };
-    let cluster = start(builder.daemon(&released), VOLUMES).await?;
+    let Some((builder, release)) = builder(StoreKind::Raft).zip(Release::built()) else { return Ok(()) };
+    let cluster = start(builder.daemon(&release.agent), VOLUMES).await?;
     let primary = cluster.node("pg1")?;
     let kept = cluster.node("pg3")?;
     cluster.ctl(&[&UPGRADE[..], &["--keep", &kept.name]].concat()).await?.success()?;
+    record(&cluster, &release, "upgrade").await?;
 
     replace_agents(&cluster).await?;
 
@@ -72,20 +77,14 @@ async fn roll_back_upgrade(release: &str) -> Result<()> {
 /// Only the `operation` key records which timeline the cluster was on before the older release's restore.
 #[scenario(extended)]
 async fn commits_discarded_by_older_release_can_be_restored() -> Result<()> {
-    for release in RELEASES {
-        restore_discarded_commits(release).await.context(release)?;
-    }
-    Ok(())
-}
-
-async fn restore_discarded_commits(release: &str) -> Result<()> {
-    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(release)) else { return Ok(()) };
-    let cluster = start(builder.daemon(&released), ARCHIVE).await?;
+    let Some((builder, release)) = builder(StoreKind::Raft).zip(Release::built()) else { return Ok(()) };
+    let cluster = start(builder.daemon(&release.agent), ARCHIVE).await?;
     let primary = back_up(&cluster).await?;
     let before_second = mark(primary, "SELECT now()", "second").await?;
     let before_third = mark(primary, "SELECT now()", "third").await?;
     cluster.ctl(&["restore", "demo", "--to-time", &before_second, "--force"]).await?.success()?;
     eventually_all_have(&cluster, 15, "first").await?;
+    record(&cluster, &release, "restore").await?;
 
     replace_agents(&cluster).await?;
 

@@ -299,7 +299,7 @@ async fn upgrade_requires_new_archive_and_rejects_old_backups(store: StoreKind) 
 async fn upgrade_is_refused_with_a_patroni_member(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store).filter(|_| !skip::unless_patroni_installed()) else { return Ok(()) };
     let cluster = start(builder.members(2).agent_of(1, Agent::Patroni), PLAIN).await?;
-    refused(&cluster.ctl(&UPGRADE).await?, "pg2 runs Patroni or an older agent")?;
+    refused(&cluster.ctl(&UPGRADE).await?, "pg2 runs Patroni")?;
     ensure!(cluster.store.get(&cluster.key("operation")).await?.is_none());
     cluster.finish_unchecked();
     Ok(())

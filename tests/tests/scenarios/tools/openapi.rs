@@ -41,7 +41,7 @@ fn description_lists_exactly_the_routers_routes() -> Result<()> {
     // Health checks are the router's fallback, so it does not name them.
     let named = operations.into_iter().filter(|(_, path)| path != "/" && path != HEALTH_CHECK);
     let described: BTreeSet<_> = named.map(|(method, path)| (method, first_segment(&path))).collect();
-    let routed = routes(&project_file("agent/src/rest/routes/mod.rs")?);
+    let routed = routes(&project_file("agent/src/node/rest/routes/mod.rs")?);
     let different: Vec<_> = described.symmetric_difference(&routed).collect();
     ensure!(different.is_empty(), "only one of the description and the router has {different:?}");
     Ok(())
@@ -227,7 +227,7 @@ async fn read_all(api: &mut Api, node: &Node) -> Result<()> {
 
 /// Calls every path below `/ui` that its handler names.
 async fn read_page(api: &mut Api, node: &Node) -> Result<()> {
-    for path in project_file("agent/src/rest/routes/ui.rs")?.split('"').filter(|text| text.starts_with("/ui/")) {
+    for path in project_file("agent/src/node/rest/routes/ui.rs")?.split('"').filter(|text| text.starts_with("/ui/")) {
         api.call(node, &format!("GET {path}"), None, if path == "/ui/" { 308 } else { 200 }).await?;
     }
     api.call(node, "GET /ui/unknown.js", None, 404).await?;

@@ -144,9 +144,9 @@ async fn fleet_tool_reconfigures_and_fails_over_a_frozen_leader(store: StoreKind
     let _leadership = election.campaign().await?;
     let clusters = opened.clusters(Deadline::after(WAIT_TIMEOUT)).await?;
     ensure!(clusters.iter().eq([&settings.scope]), "{clusters:?}");
-    ensure_error_kind(Client::from_store(&opened, "typo").await?.resume().await, ErrorKind::NoCluster)?;
+    ensure_error_kind(Client::builder("typo").shared_store(&opened).open().await?.resume().await, ErrorKind::NoCluster)?;
 
-    let anonymous = Client::from_store(&opened, &settings.scope).await?;
+    let anonymous = Client::builder(&settings.scope).shared_store(&opened).open().await?;
     let client = Client::builder(&settings.scope).shared_store(&opened).credentials("ops", "api-secret").open().await?;
     let base = client.config().await?;
     let invalid = json!({"postgresql": {"parameters": {"datestyle": "nonsense"}}});

@@ -1,6 +1,7 @@
 //! `quorate deploy` on separate hosts with `sshd`, systemd and the default directories.
 
 mod lifetime;
+mod releases;
 mod writer;
 
 use anyhow::{Context as _, Result, ensure};
@@ -39,6 +40,17 @@ async fn refused(hosts: &Hosts, command: &str, parts: &[&str]) -> Result<()> {
     let output = hosts.run(&format!("if {{ {command}; }} < /dev/null 2>&1; then false; fi")).await?;
     ensure!(parts.iter().all(|part| output.contains(part)), "{command}: {output}");
     Ok(())
+}
+
+#[scenario(ci)]
+async fn deploy_over_ssh_creates_a_cluster_and_then_has_nothing_to_do() -> Result<()> {
+    let Some(hosts) = start_hosts(&[1, 2, 3]).await? else { return Ok(()) };
+    let connection = init(&hosts, &format!("{THREE_NODES} {APPLICATION}")).await?;
+    lifetime::await_members(&hosts, "n1 n2 n3").await?;
+    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
+    ensure!(sql(&hosts, &connection, "TABLE t").await? == "7");
+    hosts.run("quorate deploy main | grep 'Nothing to do'").await?;
+    hosts.finish().await
 }
 
 #[scenario(extended)]

@@ -21,12 +21,12 @@ const INDENT_STEP: usize = 2;
 const LONGEST_SIMPLE_KEY: usize = 128;
 
 /// Writes `value` in block style: one entry per line, with nested objects indented. The text ends in a newline.
-pub fn block(value: &Value) -> String {
+pub(crate) fn block(value: &Value) -> String {
     write(value, false)
 }
 
 /// Writes `value` in flow style (`{a: 1, b: true}`), on one line if the width allows. The text ends in a newline.
-pub fn flow(value: &Value) -> String {
+pub(crate) fn flow(value: &Value) -> String {
     write(value, true)
 }
 

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::config::yaml;
 use crate::console::failure::Failure;
+use crate::control::raft::{RaftNodes, Seen, View};
 use crate::ctl::context::Context;
-use crate::ctl::raft_nodes::{RaftNodes, Seen, View};
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
 use crate::format::python;
@@ -22,7 +22,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The output format of `raft status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub(super) enum Shown {
     /// A member table, or with JSON and YAML the full status of each node.
     As(Format),
     /// The sorted lines of `syncobj_admin -status`.

@@ -12,7 +12,7 @@ fn table(keys: &[(&str, &str)], format: Format) -> String {
 }
 
 fn extended_table(keys: &[(&str, &str)], format: Format, extended: bool) -> String {
-    render(&Groups::one(None, view(keys)), Shown { name: "demo", extended, format })
+    render(&Groups::one(None, view(keys)), Shown { name: "demo", extended, format, site: None })
 }
 
 fn demo() -> Vec<(&'static str, &'static str)> {
@@ -163,7 +163,7 @@ fn member_without_host_adds_no_optional_column() {
 
 #[test]
 fn citus_group_is_in_table_title_or_tsv_column() {
-    let shown = |format| Shown { name: "demo", extended: false, format };
+    let shown = |format| Shown { name: "demo", extended: false, format, site: None };
     let group = Groups::one(Some(1), view(&demo()));
     let drawn = render(&group, shown(Format::Pretty));
     assert!(drawn.starts_with("+ Citus cluster: demo (group: 1, 7710433467121207389) --"), "{drawn}");
@@ -176,7 +176,7 @@ fn citus_group_is_in_table_title_or_tsv_column() {
 fn citus_groups_share_one_table_with_separate_footers() {
     let worker = [("initialize", "2"), ("leader", "pg1"), ("members/pg1", STANDBY), ("config", r#"{"pause":true}"#)];
     let groups = Groups { part: Part::AllGroups, views: [(0, view(&demo())), (1, view(&worker))].into() };
-    let drawn = render(&groups, Shown { name: "demo", extended: false, format: Format::Topology });
+    let drawn = render(&groups, Shown { name: "demo", extended: false, format: Format::Topology, site: None });
     let expected = "\
 + Citus cluster: demo -----------+---------+-----------+----+-------------+-----+------------+-----+
 | Group | Member | Host          | Role    | State     | TL | Receive LSN | Lag | Replay LSN | Lag |

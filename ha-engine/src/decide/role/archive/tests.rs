@@ -13,7 +13,7 @@ use crate::types::wal::{ARCHIVE_SLOT, ArchiveReport};
 const MEGABYTE: u64 = 1 << 20;
 
 fn report(situation: &mut Situation, progress: Value, pending: usize, slot_capacity: usize) -> Decision {
-    situation.input.archive_report = Some(Some(ArchiveReport { progress: read_progress(&progress), pending, slot_capacity }));
+    situation.obs.archive_report = Some(Some(ArchiveReport { progress: read_progress(&progress), pending, slot_capacity }));
     let decision = situation.decide();
     situation.state = decision.state.clone();
     decision
@@ -103,7 +103,7 @@ fn new_primary_delays_archiving_while_member_shuts_down() {
 fn archive_work_is_not_repeated_if_archiving_is_off() {
     let mut situation = Situation::primary().led_by("a");
     let first = situation.decide();
-    (situation.state, situation.input.archive_report) = (first.state, Some(None));
+    (situation.state, situation.obs.archive_report) = (first.state, Some(None));
     assert!(first.chores.archive.is_some() && situation.decide().chores.archive.is_none());
 }
 

@@ -37,7 +37,7 @@ fn run(situation: &mut Situation, cycles: usize, segment: Option<&str>) -> Decis
         if decision.task.is_some() {
             break;
         }
-        situation.input.missing_segment = decision.chores.wal_probe.map(|_| segment.map(missing_segment));
+        situation.obs.missing_segment = decision.chores.wal_probe.map(|_| segment.map(missing_segment));
         (situation.state, situation.now) = (decision.state, situation.now + Duration::from_secs(6));
         situation.view.members[0].record.other =
             situation.state.missing_wal.claims_turn.then(|| (AUTO_REINIT.to_owned(), json!(true))).into_iter().collect();

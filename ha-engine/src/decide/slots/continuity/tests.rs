@@ -103,7 +103,7 @@ fn unfinished_and_failover_slots_do_not_count_as_missing() {
     assert_eq!(logical_work(&aborted.decide()).create.len(), 1);
 
     let mut managed = primary(None, Some(800));
-    managed.input.failover_slots = vec!["ls".to_owned()];
+    managed.obs.failover_slots = vec!["ls".to_owned()];
     let decision = managed.decide();
     assert_eq!((published(&decision), decision.state.logical.conditions.len()), (None, 0));
 }
@@ -111,7 +111,7 @@ fn unfinished_and_failover_slots_do_not_count_as_missing() {
 #[test]
 fn primary_reports_copied_slot_that_lacks_wal() {
     let mut situation = primary(Some(logical("ls")), Some(600));
-    situation.input.oldest_wal = Some(Lsn(501));
+    situation.obs.oldest_wal = Some(Lsn(501));
     assert_eq!(situation.decide().state.logical.conditions["ls"], SlotCondition::MissingWal);
     situation.state.logical.conditions.insert("ls".to_owned(), SlotCondition::Usable);
     assert_eq!(situation.decide().state.logical.conditions["ls"], SlotCondition::Usable, "a checkpoint ran between the observations");
@@ -164,7 +164,7 @@ fn leader_keeps_slot_despite_name_clash_or_nofailover() {
 fn copied_slot_is_unusable_without_its_wal() {
     for (oldest, condition) in [(500, SlotCondition::Usable), (501, SlotCondition::MissingWal)] {
         let mut situation = with_slot(Situation::replica().led_by("b"), Some(logical("ls")), Some(600));
-        situation.input.oldest_wal = Some(Lsn(oldest));
+        situation.obs.oldest_wal = Some(Lsn(oldest));
         cycle(&mut situation);
         let catalog_xmins = ["a", "ls"].map(|name| (name.to_owned(), Some(TransactionId(700)))).into();
         let leader = Some(LeaderSlots { physical: "a".to_owned(), catalog_xmins, sends_feedback: true });

@@ -6,7 +6,7 @@ use dcs_core::model::{HistoryLine, Tags};
 
 use super::*;
 use crate::decide::election::lineage::{History, Lineage};
-use crate::decide::forecast::{Prospect, forecast_from};
+use crate::decide::forecast::{Prospect, forecast};
 use crate::decide::state::action::Answer;
 use crate::decide::state::reason::{REASONS, Reason};
 use crate::decide::state::standing::{Fork, PeerReport, Standing};
@@ -197,7 +197,7 @@ fn leader_and_forecast_agree_on_ineligible_member() {
         leader.standings.insert("b", standing);
         assert_eq!(leader.decide().task.is_some(), refusal.is_none());
         let reports = [PeerReport::new("b".into(), standby_answer(1000), Some(standing)), ("c".into(), standby_answer(1000)).into()];
-        match (&forecast_from(&leader.view, &leader.cfg, "batman", &reports).standbys[0].1, refusal) {
+        match (&forecast(&leader.view, &leader.cfg, "batman", &reports).standbys[0].1, refusal) {
             (Prospect::Excluded { reason, .. }, Some(keyword)) => assert!(reason.contains(keyword), "{reason}"),
             (prospect, _) => assert_eq!((prospect, refusal), (&Prospect::Wins, None)),
         }

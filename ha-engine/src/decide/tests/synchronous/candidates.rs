@@ -35,7 +35,7 @@ fn unlisted_candidate_is_accepted_if_it_can_be_synchronous() {
 #[test]
 fn candidate_is_synchronous_only_until_switchover_is_refused() {
     let mut preparing = requested().busy(TaskKind::Demote);
-    preparing.input.switchover_candidate = Some("c".into());
+    preparing.obs.switchover_candidate = Some("c".into());
     let state = decide_confirmed(&mut preparing).state;
     assert_eq!(changes(&preparing), ["'2 (b,c)'", "a/0/bc"]);
 

@@ -1,4 +1,4 @@
-//! Every change of a cluster under writes: in one go, interrupted at each step, and from the hosts of a release.
+//! Every change of a cluster under writes: in one go, and interrupted at each step.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::writer::Writer;
 use super::{APPLICATION, CTL, THREE_NODES, init, refused, start_hosts};
 use crate::backup::lacks_pgbackrest;
 
-const DEPLOY: &str = "quorate deploy main --force";
+pub(super) const DEPLOY: &str = "quorate deploy main --force";
 
 /// A digest of the files that `quorate apply` manages on these hosts.
 async fn installed(hosts: &Hosts, numbers: &[u8]) -> Result<String> {
@@ -26,7 +26,7 @@ async fn switch_over_to(hosts: &Hosts, name: &str) -> Result<()> {
 }
 
 /// Waits until exactly these nodes serve, and as many vote in Raft.
-async fn await_members(hosts: &Hosts, names: &str) -> Result<()> {
+pub(super) async fn await_members(hosts: &Hosts, names: &str) -> Result<()> {
     let serving = format!("{CTL} list -f tsv | grep -wE 'Leader|streaming' | cut -f 2 | sort | xargs");
     let voters = format!("{CTL} raft status -f tsv | grep -c :2222");
     hosts.until(&format!("[ \"$({serving})\" = '{names}' ]; [ $({voters}) = {} ]", names.split(' ').count())).await.map(drop)
@@ -240,72 +240,4 @@ async fn interrupted_deployments_finish_and_replace_every_host() -> Result<()> {
     hosts.until(&format!("grep INFO main/quoratectl.local.yml; {CTL} raft transfer n5; {CTL} check | grep 'Last backup'")).await?;
     writer.finish().await?;
     hosts.finish().await
-}
-
-/// Tests that run release `92eb7f6d`.
-mod released {
-    use super::*;
-    use crate::upgrade::{FOURTH, released_agent};
-
-    /// Runs the steps that the release's `quorate init` has printed, up to its check.
-    async fn follow_steps(hosts: &Hosts, printed: &str) -> Result<()> {
-        for step in printed.split("\n\n").take_while(|step| !step.contains("Check the cluster")) {
-            let Some((heading, commands)) = step.split_once('\n') else { continue };
-            match (1..=3).find(|&host| heading.contains(&format!("On {},", hosts.address(host)))) {
-                Some(host) => hosts.run_on(host, commands).await?,
-                None => hosts.run(commands).await?,
-            };
-        }
-        Ok(())
-    }
-
-    #[scenario(extended)]
-    async fn edited_hosts_of_a_release_converge() -> Result<()> {
-        let Some(released) = released_agent(FOURTH).filter(|_| !lacks_pgbackrest()) else { return Ok(()) };
-        let Some(hosts) = start_hosts(&[1, 2, 3, 4]).await? else { return Ok(()) };
-        let release = hosts.run(&format!("install -D {} release/quorate; realpath release/quorate", released.display())).await?;
-        for host in 1..=3 {
-            hosts.run_on(host, &format!("mv /var/lib/bin/quorate /var/lib/current; ln -s {release} /var/lib/bin/quorate")).await?;
-        }
-        let printed = hosts.run(&format!("{release} init {THREE_NODES} {APPLICATION} --backup-repo repo")).await?;
-        follow_steps(&hosts, &printed).await?;
-        await_members(&hosts, "n1 n2 n3").await?;
-        let writer = Writer::start(&hosts, &connection_in(&printed)?).await?;
-
-        let file = "/etc/quorate/patroni.yml";
-        let reformat = format!(r#"sed -i -E '/partner_addrs/ {{ s/\[/\n    - /; s/, /\n    - /g; s/\]// }}' {file}"#);
-        hosts.run_on(1, &format!("{reformat}; echo 'tags: {{mine: 1}}' >> {file}; systemctl reload quorate")).await?;
-        hosts.run_on(2, &format!(r"sed -i 's/^  parameters:/&\n    work_mem: 9MB/' {file}; systemctl reload quorate")).await?;
-        hosts.run_on(3, r"cd /etc/quorate; sed -i 's/full=7/full=30\ncompress-level=1/' pgbackrest.conf").await?;
-        hosts.run("quorate init main --node n4=$H4").await?;
-        refused(&hosts, DEPLOY, &["n1 on", "earlier version"]).await?;
-        for host in 1..=3 {
-            hosts.run_on(host, "mv /var/lib/current /var/lib/bin/quorate").await?;
-        }
-        hosts.run_on(3, "sed -i s/=full/=diff/ /etc/quorate/backup.sh").await?;
-        refused(&hosts, DEPLOY, &["n3 on", "backup.sh has been edited"]).await?;
-        hosts.run_on(3, "sed -i s/=diff/=full/ /etc/quorate/backup.sh").await?;
-
-        writer.connect_to(&init(&hosts, "main").await?).await?;
-        await_members(&hosts, "n1 n2 n3 n4").await?;
-        hosts.run(&format!("{CTL} list | grep '^| n1 .*mine: 1'; {CTL} query -m n2 -c 'SHOW work_mem' | grep 9MB")).await?;
-        for (host, own_files) in [(1, "patroni.local.yml"), (2, "patroni.local.yml"), (3, "pgbackrest.local.conf"), (4, "")] {
-            let script = format!(
-                "cd /etc/quorate; grep $H4:2222 patroni.yml; grep Generated pgbackrest.conf; [ -z \"$(ls | grep sh$)\" ]; \
-                 [ \"$(ls | grep -F .local.)\" = '{own_files}' ]"
-            );
-            hosts.run_on(host, &script).await?;
-        }
-        hosts.run_on(3, "grep compress-level=1 /etc/quorate/pgbackrest.conf").await?;
-        hosts
-            .run(&format!("{CTL} show-config | grep 'backup_retention_days: 30'; {CTL} backup main; {CTL} restore main --rehearse"))
-            .await?;
-
-        init(&hosts, "main --rotate-passwords --renew").await?;
-        hosts.run("quorate deploy main | grep 'Nothing to do'").await?;
-        hosts.run(&format!("{CTL} switchover --force")).await?;
-        await_members(&hosts, "n1 n2 n3 n4").await?;
-        writer.finish().await?;
-        hosts.finish().await
-    }
 }

@@ -1,0 +1,34 @@
+//! `GET /cluster` and `GET /history`.
+
+use dcs_core::model::ClusterView;
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use crate::format::cluster_json::cluster_json;
+use crate::node::rest::app::App;
+use crate::node::rest::reply::Reply;
+
+pub(super) async fn cluster(app: &App) -> Reply {
+    let view = match app.load(app.store_deadline()).await {
+        Ok(view) => view,
+        Err(reply) => return reply,
+    };
+    let mut cluster = cluster_json(&view, app.modes(&view));
+    cluster.insert("scope".to_owned(), app.handle.snapshot().settings.scope.clone().into());
+    Reply::json(StatusCode::OK, &Value::Object(cluster))
+}
+
+pub(super) async fn history(app: &App) -> Reply {
+    match app.view().await {
+        Ok(view) => Reply::json(StatusCode::OK, &history_json(&view)),
+        Err(reply) => reply,
+    }
+}
+
+pub(super) fn history_json(view: &ClusterView) -> Value {
+    match view.history.as_ref().map(|history| &history.raw) {
+        // Omit entries for timeline 0, which only reserve a timeline ID for a promotion.
+        Some(Value::Array(lines)) => lines.iter().filter(|line| line[0] != 0).cloned().collect(),
+        _ => json!([]),
+    }
+}
