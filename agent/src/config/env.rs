@@ -11,6 +11,7 @@ use ha_engine::settings::values;
 use serde_json::Value;
 
 use super::blanks::{Blanks, Lost};
+use super::keys::{self, Check, Rule, Type};
 use super::tree::{Mapping, Place, Source};
 use super::yaml::{self, SyntaxError};
 
@@ -19,85 +20,7 @@ pub(crate) const PREFIX: &str = "PATRONI_";
 /// The variable that holds a whole configuration.
 pub(crate) const CONFIGURATION: &str = "PATRONI_CONFIGURATION";
 
-const TOP_LEVEL: [&str; 6] = ["name", "namespace", "scope", "site", "thread_pool_size", "thread_stack_size"];
 const RENAMED: [(&str, &str); 3] = [("LOG_LEVEL", "LOGLEVEL"), ("LOG_FORMAT", "LOGFORMAT"), ("LOG_DATEFORMAT", "LOG_DATEFMT")];
-const SECTIONS: [(&str, &[&str]); 5] = [
-    (
-        "restapi",
-        &[
-            "listen",
-            "connect_address",
-            "certfile",
-            "keyfile",
-            "keyfile_password",
-            "cafile",
-            "ciphers",
-            "verify_client",
-            "http_extra_headers",
-            "https_extra_headers",
-            "allowlist",
-            "allowlist_include_members",
-            "request_queue_size",
-            "handshake_timeout",
-            "request_timeout",
-            "server_tokens",
-            "thread_pool_size",
-        ],
-    ),
-    ("ctl", &["insecure", "cacert", "certfile", "keyfile", "keyfile_password"]),
-    ("postgresql", &["listen", "connect_address", "proxy_address", "config_dir", "data_dir", "pgpass", "bin_dir"]),
-    (
-        "log",
-        &[
-            "type",
-            "level",
-            "traceback_level",
-            "format",
-            "dateformat",
-            "static_fields",
-            "max_queue_size",
-            "dir",
-            "mode",
-            "file_size",
-            "file_num",
-            "loggers",
-            "deduplicate_heartbeat_logs",
-        ],
-    ),
-    (
-        "raft",
-        &[
-            "data_dir",
-            "self_addr",
-            "partner_addrs",
-            "password",
-            "bind_addr",
-            "append_entries_period",
-            "min_timeout",
-            "max_timeout",
-            "connection_timeout",
-            "connection_retry_time",
-            "leader_fallback_timeout",
-        ],
-    ),
-];
-const BINARIES: [&str; 7] = ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready", "pg_rewind"];
-
-/// The settings of one database user: name, password and libpq's keywords for TLS and GSS.
-pub(crate) const AUTHENTICATION_KEYS: [&str; 12] = [
-    "username",
-    "password",
-    "sslmode",
-    "sslcert",
-    "sslkey",
-    "sslpassword",
-    "sslrootcert",
-    "sslcrl",
-    "sslcrldir",
-    "gssencmode",
-    "channel_binding",
-    "sslnegotiation",
-];
 
 const STORE_SUFFIXES: [&str; 42] = [
     "HOST",
@@ -264,34 +187,17 @@ struct Reader {
 
 impl Reader {
     fn read(mut self) -> Environment {
-        for key in TOP_LEVEL {
-            self.set(&key.to_uppercase(), &[key], Kind::Text);
-        }
         for (name, old) in RENAMED {
             if let Some(value) = self.take(old).filter(|value| !value.is_empty()) {
                 self.variables.entry(name.to_owned()).or_insert(value);
             }
         }
-        for (section, keys) in SECTIONS {
-            for key in keys {
-                let name = format!("{section}_{key}").to_uppercase();
-                self.set(&name, &[section, key], kind_of(section, key));
-            }
-        }
-        for binary in BINARIES {
-            let name = format!("POSTGRESQL_BIN_{binary}").to_uppercase();
-            self.set(&name, &["postgresql", "bin_name", binary], Kind::Text);
-        }
-        for section in ["ctl", "restapi"] {
-            for key in ["username", "password"] {
-                let name = format!("{section}_{key}").to_uppercase();
-                self.set(&name, &[section, "authentication", key], Kind::Text);
-            }
-        }
-        for user in ["replication", "superuser", "rewind"] {
-            for key in AUTHENTICATION_KEYS {
-                let name = format!("{user}_{key}").to_uppercase();
-                self.set(&name, &["postgresql", "authentication", user, key], Kind::Text);
+        for (path, key) in keys::root(false).settings() {
+            // The dynamic configuration repeats keys of `postgresql`, but has no variables.
+            if key.has_variable && path[0] != "bootstrap" {
+                // Patroni leaves the variables of top-level keys as text.
+                let kind = if path.len() == 1 { Kind::Text } else { kind_of(&key.rule) };
+                self.set(&variable_of(&path), &path, kind);
             }
         }
         self.read_stores();
@@ -431,14 +337,23 @@ fn place_of(name: &str) -> Place {
     Place::of(&Arc::new(Source::Variable(format!("{PREFIX}{name}"))))
 }
 
-fn kind_of(section: &str, key: &str) -> Kind {
-    match (section, key) {
-        ("restapi", "allowlist_include_members") | ("ctl", "insecure") | ("log", "deduplicate_heartbeat_logs") => Kind::Boolean,
-        ("restapi", "request_queue_size" | "thread_pool_size" | "handshake_timeout" | "request_timeout")
-        | ("log", "max_queue_size" | "file_size" | "file_num" | "mode") => Kind::Integer,
-        ("restapi", "allowlist") | ("raft", "partner_addrs") => Kind::List,
-        ("restapi", "http_extra_headers" | "https_extra_headers") | ("log", "static_fields" | "loggers") => Kind::Mapping,
-        ("log", "format") => Kind::LogFormat,
+/// Returns the name of the variable that sets the key at `path`, without the prefix.
+fn variable_of(path: &[&str]) -> String {
+    let name = match path {
+        ["postgresql", "bin_name", program] => format!("postgresql_bin_{program}"),
+        ["postgresql", "authentication", owner, key] | [owner, "authentication", key] => format!("{owner}_{key}"),
+        _ => path.join("_"),
+    };
+    name.to_uppercase()
+}
+
+fn kind_of(rule: &Rule) -> Kind {
+    match rule {
+        Rule::Is(Type::Boolean) => Kind::Boolean,
+        Rule::Is(Type::Integer) | Rule::Number { .. } => Kind::Integer,
+        Rule::Each(_) | Rule::Passes(Some(Type::List), _) => Kind::List,
+        Rule::Is(Type::Mapping) => Kind::Mapping,
+        Rule::Passes(_, Check::LogFormat) => Kind::LogFormat,
         _ => Kind::Text,
     }
 }

@@ -8,8 +8,8 @@ use ha_engine::settings::values;
 use serde_json::{Map, Value, json};
 
 use super::cluster_wide;
-use super::env::AUTHENTICATION_KEYS;
 use super::error::{KeyError, KeyPlace};
+use super::keys::AUTHENTICATION_KEYS;
 
 /// Node-specific keys of `postgresql`. They are silently dropped from the dynamic configuration.
 pub(super) const LOCAL_ONLY: [&str; 7] =

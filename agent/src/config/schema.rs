@@ -1,141 +1,18 @@
-//! The known keys. Unknown keys are ignored as in Patroni, but with a warning, because most are typos.
+//! Finds unknown keys. They are ignored as in Patroni, but with a warning, because most are typos.
 
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use Schema::{Anything, Credentials, Keys, KeysAndMethods, Postgresql};
-
-use super::env::AUTHENTICATION_KEYS;
+use super::keys::{self, OtherKeys, Rule};
 use super::secrets;
-use super::sections::postgresql;
 use super::spelling::nearest;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
-
-/// The allowed content of a key.
-#[derive(Clone, Copy)]
-enum Schema {
-    /// A scalar, a list, or a mapping with arbitrary keys (parameters, tags, headers).
-    Anything,
-    /// A mapping with these keys.
-    Keys(&'static [(&'static str, Schema)]),
-    /// A mapping with these keys, and sections of commands under names that the operator chooses.
-    KeysAndMethods(&'static [(&'static str, Schema)]),
-    /// The twelve settings of a database user.
-    Credentials,
-    /// The `postgresql` section.
-    Postgresql,
-}
-
-/// Builds a list of keys: first those with free-form values, then those with a nested schema.
-macro_rules! keys {
-    ($($key:literal)+ $(, $name:literal: $schema:expr)* $(,)?) => {
-        &[$(($key, Anything),)+ $(($name, $schema),)*]
-    };
-}
-
-const ROOT: &[(&str, Schema)] = keys![
-    "scope" "namespace" "name" "site" "thread_pool_size" "thread_stack_size" "tags"
-    "ttl" "loop_wait" "retry_timeout" "standby_cluster",
-    "log": Keys(LOG),
-    "restapi": Keys(REST_API),
-    "ctl": Keys(CTL),
-    "bootstrap": KeysAndMethods(BOOTSTRAP),
-    "postgresql": Postgresql,
-    "watchdog": Keys(keys!["mode" "device" "safety_margin" "driver"]),
-    "quorate": Keys(QUORATE),
-    "citus": Keys(keys!["group" "database"]),
-    "consul": Keys(CONSUL),
-    "etcd": Keys(ETCD),
-    "etcd3": Keys(ETCD),
-    "exhibitor": Keys(EXHIBITOR),
-    "kubernetes": Keys(KUBERNETES),
-    "raft": Keys(RAFT),
-    "zookeeper": Keys(ZOOKEEPER),
-];
-const RAFT: &[(&str, Schema)] = keys![
-    "self_addr" "bind_addr" "partner_addrs" "data_dir" "password" "heartbeat_ms" "election_ms" "snapshot_entries"
-    "append_entries_period" "min_timeout" "max_timeout" "connection_timeout" "connection_retry_time" "leader_fallback_timeout",
-    "tls": Keys(keys!["cert" "key" "ca"]),
-];
-const LOG: &[(&str, Schema)] = keys![
-    "type" "level" "traceback_level" "format" "dateformat" "static_fields" "max_queue_size" "dir" "mode" "file_size"
-    "file_num" "loggers" "deduplicate_heartbeat_logs"
-];
-const BASIC_AUTH: Schema = Keys(keys!["username" "password"]);
-const REST_API: &[(&str, Schema)] = keys![
-    "listen" "connect_address" "certfile" "keyfile" "keyfile_password" "cafile" "ciphers" "verify_client" "allowlist"
-    "allowlist_include_members" "http_extra_headers" "https_extra_headers" "request_queue_size" "thread_pool_size"
-    "handshake_timeout" "request_timeout" "server_tokens" "auth",
-    "authentication": BASIC_AUTH,
-];
-const CTL: &[(&str, Schema)] = keys![
-    "insecure" "cacert" "certfile" "keyfile" "keyfile_password" "auth",
-    "authentication": BASIC_AUTH,
-];
-const BOOTSTRAP: &[(&str, Schema)] = keys![
-    "method" "initdb" "pg_hba" "pg_ident" "post_bootstrap" "post_init" "users",
-    "dcs": Keys(DYNAMIC),
-];
-const DYNAMIC: &[(&str, Schema)] = keys![
-    "ttl" "loop_wait" "retry_timeout" "maximum_lag_on_failover" "maximum_lag_on_syncnode" "max_timelines_history"
-    "check_timeline" "primary_start_timeout" "primary_stop_timeout" "master_start_timeout" "master_stop_timeout"
-    "synchronous_mode" "synchronous_mode_strict" "synchronous_node_count" "failsafe_mode" "pause" "member_slots_ttl"
-    "slots" "permanent_slots" "permanent_replication_slots" "ignore_slots" "primary_race_backoff" "manage_synchronized_standby_slots",
-    "postgresql": Postgresql,
-    "standby_cluster": Keys(STANDBY_CLUSTER),
-    "quorate": Keys(QUORATE),
-];
-const STANDBY_CLUSTER: &[(&str, Schema)] = keys![
-    "host" "port" "primary_slot_name" "create_replica_methods" "restore_command" "archive_cleanup_command"
-    "recovery_min_apply_delay"
-];
-const QUORATE: &[(&str, Schema)] = keys![
-    "low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk" "sync_second_site"
-    "drain_timeout" "hold_timeout" "archive_keep_size" "last_backup_lsn" "reinit_on_missing_wal" "secret_files" "relative_paths"
-    "bin_dirs" "upgrade_hook" "restore_method" "raft_names" "backup_command" "backup_schedule" "backup_timeout" "strict"
-    "member_file" "reserve_file" "restart_timeout" "include" "stopped"
-    "backup_full_schedule" "backup_rehearsal_schedule" "backup_retention_days" "backup_processes",
-    "backup": Keys(REPOSITORY),
-    "bootstrap_superuser": Keys(keys!["username" "password"]),
-    "recovery": Keys(keys!["method" "precondition" "target_time" "target_timeline" "dcs" "pg_hba" "reuse_repository",
-        "source": Keys(REPOSITORY)]),
-    "router": Keys(keys!["include" "console" "databases" "replica_databases" "max_replica_lag"]),
-];
-const REPOSITORY: &[(&str, Schema)] = keys![
-    "repository" "region" "endpoint" "ca_file" "access_key_id" "secret_access_key" "session_token" "encryption_key" "stanza"
-    "config_file" "include" "include_path" "options" "recreate"
-];
-const ETCD: &[(&str, Schema)] = keys![
-    "host" "hosts" "port" "url" "proxy" "use_proxies" "srv" "discovery_srv" "srv_domain" "srv_suffix" "protocol"
-    "username" "password" "cacert" "cert" "key" "version_prefix"
-];
-const CONSUL: &[(&str, Schema)] = keys![
-    "host" "url" "port" "scheme" "token" "verify" "cacert" "cert" "key" "dc" "consistency" "checks" "register_service"
-    "service_tags" "service_check_interval" "service_check_tls_server_name"
-];
-const EXHIBITOR: &[(&str, Schema)] = keys![
-    "hosts" "port" "poll_interval" "use_ssl" "cacert" "cert" "key" "key_password" "verify" "set_acls" "auth_data"
-];
-const KUBERNETES: &[(&str, Schema)] = keys![
-    "namespace" "labels" "scope_label" "role_label" "leader_label_value" "follower_label_value"
-    "standby_leader_label_value" "tmp_role_label" "bootstrap_labels" "use_endpoints" "pod_ip" "ports" "cacert"
-    "bypass_api_service" "retriable_http_codes" "context"
-];
-const ZOOKEEPER: &[(&str, Schema)] = keys![
-    "hosts" "use_ssl" "cacert" "cert" "key" "key_password" "verify" "set_acls" "auth_data",
-    "exhibitor": Keys(keys!["hosts" "port" "poll_interval"]),
-];
-const BINARIES: &[(&str, Schema)] = keys![
-    "pg_ctl" "initdb" "pg_controldata" "pg_basebackup" "postgres" "pg_isready" "pg_rewind" "pg_waldump"
-];
-const CALLBACKS: &[(&str, Schema)] = keys!["on_start" "on_stop" "on_restart" "on_reload" "on_role_change"];
-const USERS: &[(&str, Schema)] = &[("superuser", Credentials), ("replication", Credentials), ("rewind", Credentials)];
 
 /// Returns a warning for every unknown key.
 pub(super) fn unknown_keys(tree: &Mapping) -> Vec<String> {
     let mut warnings = Vec::new();
-    check("", tree, Keys(ROOT), &mut warnings);
+    check("", tree, &keys::root(false), &mut warnings);
     warnings
 }
 
@@ -144,43 +21,38 @@ pub(super) fn misspelt_dynamic_keys(document: &Map<String, Value>) -> Vec<String
     let place = Place::of(&Arc::new(Source::Variable(String::new())));
     let mut warnings = Vec::new();
     if let Content::Mapping(tree) = Node::from_value(Value::Object(document.clone()), &place).content {
-        check("", &tree, Keys(DYNAMIC), &mut warnings);
+        check("", &tree, &keys::dynamic(false), &mut warnings);
     }
     warnings.iter().filter(|warning| warning.ends_with("`?")).map(|warning| warning.trim_start_matches(": ").to_owned()).collect()
 }
 
 /// Whether `path` names a value inside a section. An unknown section may belong to a custom store, so it may have any keys.
 pub(super) fn is_setting(path: &[&str]) -> bool {
-    let step = |schema, (depth, key): (usize, &&str)| {
-        let Some((known, _)) = keys_of(schema) else { return Some(Anything) };
-        known.into_iter().find(|(name, _)| name == key).map(|(_, schema)| schema).or((depth == 0).then_some(Anything))
-    };
-    (2..=8).contains(&path.len()) && !path.contains(&"") && matches!(path.iter().enumerate().try_fold(Keys(ROOT), step), Some(Anything))
+    let mut rule = &keys::root(false);
+    for (depth, name) in path.iter().enumerate() {
+        let Some(known) = rule.known_keys() else { break };
+        rule = match known.iter().find(|key| key.name == *name) {
+            Some(key) => &key.rule,
+            None if depth == 0 => &Rule::Anything,
+            None => return false,
+        };
+    }
+    (2..=8).contains(&path.len()) && !path.contains(&"") && rule.known_keys().is_none()
 }
 
-/// Returns the keys of a section, and whether it may also hold sections of commands. Returns `None` if any key is allowed.
-fn keys_of(section: Schema) -> Option<(Vec<(&'static str, Schema)>, bool)> {
-    Some(match section {
-        Anything => return None,
-        Keys(keys) => (keys.to_vec(), false),
-        KeysAndMethods(keys) => (keys.to_vec(), true),
-        Credentials => (AUTHENTICATION_KEYS.iter().map(|key| (*key, Anything)).collect(), false),
-        Postgresql => (postgresql_keys(), true),
-    })
-}
-
-fn check(path: &str, mapping: &Mapping, allowed: Schema, warnings: &mut Vec<String>) {
-    let Some((known, methods)) = keys_of(allowed) else { return };
+fn check(path: &str, mapping: &Mapping, rule: &Rule, warnings: &mut Vec<String>) {
+    let Some(known) = rule.known_keys() else { return };
+    let methods = matches!(rule, Rule::Section(_, OtherKeys::Methods));
     for entry in mapping.entries() {
         let path = join(path, &entry.key);
-        match known.iter().find(|(name, _)| *name == entry.key) {
-            Some((_, schema)) => {
+        match known.iter().find(|key| key.name == entry.key) {
+            Some(key) => {
                 if let Content::Mapping(inner) = &entry.node.content {
-                    check(&path, inner, *schema, warnings);
+                    check(&path, inner, &key.rule, warnings);
                 }
             }
             None => {
-                let suggestion = nearest(&entry.key, known.iter().map(|(name, _)| *name), (entry.key.chars().count() / 3).max(1));
+                let suggestion = nearest(&entry.key, known.iter().map(|key| key.name), (entry.key.chars().count() / 3).max(1));
                 // A section with an unknown name holds the options of a command, unless the name looks like a typo.
                 let is_section = matches!(entry.node.content, Content::Mapping(_) | Content::List(_));
                 if !(methods && is_section && suggestion.is_none()) {
@@ -189,16 +61,6 @@ fn check(path: &str, mapping: &Mapping, allowed: Schema, warnings: &mut Vec<Stri
             }
         }
     }
-}
-
-fn postgresql_keys() -> Vec<(&'static str, Schema)> {
-    let schema = |key: &str| match key {
-        "authentication" => Keys(USERS),
-        "bin_name" => Keys(BINARIES),
-        "callbacks" => Keys(CALLBACKS),
-        _ => Anything,
-    };
-    postgresql::KEYS.into_iter().chain(["basebackup", "rewind"]).chain(postgresql::KEYS_BY_ROLE).map(|key| (key, schema(key))).collect()
 }
 
 fn warning(entry: &Entry, path: &str, suggestion: Option<&str>) -> String {
@@ -217,6 +79,8 @@ pub(super) fn is_about_unknown_key(warning: &str, key: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::config::yaml;
 
@@ -270,22 +134,17 @@ mod tests {
         (page, format!("`{}", key.rsplit('.').next().unwrap_or(key)))
     }
 
-    fn paths(prefix: &str, schema: Schema, found: &mut Vec<String>) {
-        let keys: Vec<(&str, Schema)> = match schema {
-            Keys(keys) | KeysAndMethods(keys) => keys.to_vec(),
-            Postgresql if prefix == "postgresql" => postgresql_keys(),
-            Credentials => AUTHENTICATION_KEYS.map(|key| (key, Anything)).to_vec(),
-            Anything | Postgresql => return found.push(prefix.to_owned()),
-        };
-        for (key, schema) in keys {
-            paths(&join(prefix, key), schema, found);
-        }
+    /// Returns the path of every setting. The dynamic `postgresql` section repeats the local one, and counts as one setting.
+    fn paths() -> Vec<String> {
+        let mut paths = Vec::from_iter(keys::root(false).settings().into_iter().map(|(path, _)| path.join(".")));
+        paths.retain(|path| !path.starts_with("bootstrap.dcs.postgresql."));
+        paths.push("bootstrap.dcs.postgresql".to_owned());
+        paths
     }
 
     #[test]
     fn every_key_is_documented() {
-        let mut all = Vec::new();
-        paths("", Keys(ROOT), &mut all);
+        let mut all = paths();
         // Skipped: keys that the agent sets itself, Citus (unsupported), and keys that are documented elsewhere.
         let skipped = [
             "postgresql.scope",
@@ -312,8 +171,7 @@ mod tests {
     #[test]
     fn parity_ledger_lists_every_key_and_variable() {
         let ledger = include_str!("../../../tests/ledger/parity-configuration.md");
-        let mut all = Vec::new();
-        paths("", Keys(ROOT), &mut all);
+        let mut all = paths();
         // Skipped: keys that are listed under another path, and keys that the agent sets itself.
         let skipped =
             ["bootstrap.dcs.quorate.", "quorate.recovery.source.", "postgresql.scope", "postgresql.retry_timeout", "postgresql.citus"];
@@ -340,11 +198,11 @@ mod tests {
 
     #[test]
     fn store_options_match_schema_keys() {
-        let registry = crate::builtin_stores();
+        let (registry, root) = (crate::builtin_stores(), keys::root(false));
         for section in registry.sections() {
-            let Some((_, Keys(keys))) = ROOT.iter().find(|(name, _)| *name == section) else { panic!("`{section}` has no keys") };
-            let names: Vec<_> = keys.iter().map(|(name, _)| *name).collect();
-            assert_eq!(registry.factory(section).unwrap().options(), Some(names.as_slice()));
+            let key = root.known_keys().unwrap().iter().find(|key| key.name == section).unwrap();
+            let names = BTreeSet::from_iter(key.rule.known_keys().unwrap().iter().map(|key| key.name));
+            assert_eq!(BTreeSet::from_iter(registry.factory(section).unwrap().options().unwrap().iter().copied()), names);
         }
     }
 }

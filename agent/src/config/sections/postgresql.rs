@@ -11,63 +11,9 @@ use ha_engine::settings::{
 use serde_json::{Map, Value};
 
 use super::address::split_host_port;
-use crate::config::env::AUTHENTICATION_KEYS;
 use crate::config::error::KeyError;
+use crate::config::keys::{AUTHENTICATION_KEYS, KEYS_BY_ROLE, is_postgresql_setting};
 use crate::config::section::Section;
-
-/// Keys of `postgresql` that are not the options of a replica method.
-pub(crate) const KEYS: [&str; 37] = [
-    "listen",
-    "connect_address",
-    "proxy_address",
-    "data_dir",
-    "config_dir",
-    "config_base_name",
-    "bin_dir",
-    "bin_name",
-    "database",
-    "pgpass",
-    "krbsrvname",
-    "use_unix_socket",
-    "use_unix_socket_repl",
-    "authentication",
-    "parameters",
-    "pg_hba",
-    "pg_ident",
-    "pg_hosts",
-    "custom_conf",
-    "recovery_conf",
-    "use_pg_rewind",
-    "remove_data_directory_on_rewind_failure",
-    "remove_data_directory_on_diverged_timelines",
-    "use_slots",
-    "pg_ctl_timeout",
-    "create_replica_methods",
-    "create_replica_method",
-    "callbacks",
-    "pre_promote",
-    "before_stop",
-    "replication",
-    "superuser",
-    "pg_rewind",
-    "name",
-    "scope",
-    "retry_timeout",
-    "citus",
-];
-
-/// Keys that the engine applies according to the node's role.
-pub(crate) const KEYS_BY_ROLE: [&str; 9] = [
-    "parameters_primary",
-    "parameters_replica",
-    "parameters_standby_leader",
-    "pg_hba_primary",
-    "pg_hba_replica",
-    "pg_hba_standby_leader",
-    "pg_ident_primary",
-    "pg_ident_replica",
-    "pg_ident_standby_leader",
-];
 
 /// Returns warnings about the role-specific settings that have no effect.
 pub(crate) fn ignored_by_role(section: &Map<String, Value>) -> Vec<String> {
@@ -163,7 +109,7 @@ pub(crate) fn read(root: &Section<'_>, scope: &str, standby_cluster: Option<&Sta
         replica_method_sections: section
             .map()
             .iter()
-            .filter(|(key, value)| !KEYS.contains(&key.as_str()) && (value.is_object() || value.is_array()))
+            .filter(|(key, value)| (value.is_object() || value.is_array()) && !is_postgresql_setting(key))
             .map(|(key, value)| (key.clone(), value.clone()))
             .chain(lines(&section, "pg_hosts")?.map(|lines| ("pg_hosts".to_owned(), Value::from(lines))))
             .collect(),

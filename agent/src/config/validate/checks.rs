@@ -9,6 +9,7 @@ use ha_engine::settings::values;
 use serde_json::Value;
 
 use super::{Context, Subject};
+use crate::config::keys::Check;
 use crate::config::sections::address::split_host_port;
 
 /// Timeout after which a server counts as unreachable.
@@ -17,6 +18,25 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCAL_ONLY_HOSTS: [&str; 5] = ["127.0.0.1", "0.0.0.0", "*", "::1", "localhost"];
 /// The programs that an agent requires.
 const PROGRAMS: [&str; 6] = ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready"];
+
+pub(super) fn run(check: Check, value: &Value, context: &Context) -> Result<(), String> {
+    match check {
+        Check::ConnectAddress => connect_address(value, context),
+        Check::ConsulHost => consul_host(value, context),
+        Check::DataDir => data_dir(value, context),
+        Check::Ipv4 => ipv4(value, context),
+        Check::Ipv6 => ipv6(value, context),
+        Check::Listen => listen(value, context),
+        Check::ListenOnSeveral => listen_on_several(value, context),
+        Check::LogFormat => log_format(value, context),
+        Check::Program => program(value, context),
+        Check::Reachable => reachable(value, context),
+        Check::ReachableList => reachable_list(value, context),
+        Check::ResolvableList => resolvable_list(value, context),
+        Check::SynchronousMode => synchronous_mode(value, context),
+        Check::WatchdogMode => watchdog_mode(value, context),
+    }
+}
 
 pub(super) fn ensure_valid(is_valid: bool) -> Result<(), String> {
     if is_valid { Ok(()) } else { Err("Wrong value".to_owned()) }
@@ -31,7 +51,7 @@ pub(super) fn is_loopback(address: &Value) -> bool {
     host_port(address).is_ok_and(|(host, _)| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback()))
 }
 
-pub(super) fn connect_address(value: &Value, context: &Context) -> Result<(), String> {
+fn connect_address(value: &Value, context: &Context) -> Result<(), String> {
     let (host, _) = host_port(value)?;
     if !context.inspects_host() {
         // Loopback passes, because a program may run a whole cluster on one machine.
@@ -47,12 +67,12 @@ pub(super) fn connect_address(value: &Value, context: &Context) -> Result<(), St
     Ok(())
 }
 
-pub(super) fn listen(value: &Value, context: &Context) -> Result<(), String> {
+fn listen(value: &Value, context: &Context) -> Result<(), String> {
     let (host, port) = host_port(value)?;
     check_port_free(&host, port, context)
 }
 
-pub(super) fn listen_on_several(value: &Value, context: &Context) -> Result<(), String> {
+fn listen_on_several(value: &Value, context: &Context) -> Result<(), String> {
     let (hosts, port) = host_port(value)?;
     let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
     if hosts.len() > 1 && hosts.contains(&"*") {
@@ -72,7 +92,7 @@ fn check_port_free(host: &str, port: u16, context: &Context) -> Result<(), Strin
     Ok(())
 }
 
-pub(super) fn reachable(value: &Value, context: &Context) -> Result<(), String> {
+fn reachable(value: &Value, context: &Context) -> Result<(), String> {
     let (host, port) = host_port(value)?;
     if !context.inspects_host() {
         return Ok(());
@@ -81,7 +101,7 @@ pub(super) fn reachable(value: &Value, context: &Context) -> Result<(), String> 
 }
 
 /// Checks the address that the agent would use: `url` overrides `host`, and `port` overrides the port in it.
-pub(super) fn consul_host(value: &Value, context: &Context) -> Result<(), String> {
+fn consul_host(value: &Value, context: &Context) -> Result<(), String> {
     const DEFAULT_PORT: u16 = 8500;
 
     if context.consul.get("url").is_some() || !context.inspects_host() {
@@ -98,7 +118,7 @@ pub(super) fn consul_host(value: &Value, context: &Context) -> Result<(), String
 }
 
 /// Checks that every item of a list, or of a comma-separated string, is reachable.
-pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), String> {
+fn reachable_list(value: &Value, context: &Context) -> Result<(), String> {
     let items: Vec<Value> = match value {
         Value::String(text) => text.split(',').map(|item| item.trim().into()).collect(),
         Value::Array(items) => items.clone(),
@@ -108,7 +128,7 @@ pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), Str
 }
 
 /// Checks only that every host resolves. Raft partners need not be running, because one node has to start first.
-pub(super) fn resolvable_list(value: &Value, context: &Context) -> Result<(), String> {
+fn resolvable_list(value: &Value, context: &Context) -> Result<(), String> {
     value.as_array().into_iter().flatten().try_for_each(|item| {
         let (host, port) = host_port(item)?;
         if !context.inspects_host() {
@@ -126,17 +146,17 @@ fn accepts_connection(address: &SocketAddr) -> bool {
     TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok()
 }
 
-pub(super) fn ipv4(value: &Value, _: &Context) -> Result<(), String> {
+fn ipv4(value: &Value, _: &Context) -> Result<(), String> {
     let is_valid = value.as_str().is_some_and(|text| text.parse::<Ipv4Addr>().is_ok());
     if is_valid { Ok(()) } else { Err("Is not a valid ipv4 address".to_owned()) }
 }
 
-pub(super) fn ipv6(value: &Value, _: &Context) -> Result<(), String> {
+fn ipv6(value: &Value, _: &Context) -> Result<(), String> {
     let is_valid = value.as_str().is_some_and(|text| text.parse::<Ipv6Addr>().is_ok());
     if is_valid { Ok(()) } else { Err("Is not a valid ipv6 address".to_owned()) }
 }
 
-pub(super) fn log_format(value: &Value, _: &Context) -> Result<(), String> {
+fn log_format(value: &Value, _: &Context) -> Result<(), String> {
     match value {
         Value::String(_) => Ok(()),
         Value::Array(items) if items.is_empty() => Err("should contain at least one item".to_owned()),
@@ -156,7 +176,7 @@ pub(super) fn log_format(value: &Value, _: &Context) -> Result<(), String> {
     }
 }
 
-pub(super) fn watchdog_mode(value: &Value, _: &Context) -> Result<(), String> {
+fn watchdog_mode(value: &Value, _: &Context) -> Result<(), String> {
     match value {
         Value::Bool(on) => ensure_valid(!on),
         Value::String(word) => ensure_valid(["off", "automatic", "required"].contains(&word.as_str())),
@@ -164,7 +184,7 @@ pub(super) fn watchdog_mode(value: &Value, _: &Context) -> Result<(), String> {
     }
 }
 
-pub(super) fn synchronous_mode(value: &Value, _: &Context) -> Result<(), String> {
+fn synchronous_mode(value: &Value, _: &Context) -> Result<(), String> {
     let quorum = value.as_str().is_some_and(|word| word.eq_ignore_ascii_case("quorum"));
     if quorum || values::bool_word(value).is_some() { Ok(()) } else { Err("invalid value for synchronous_mode".to_owned()) }
 }
@@ -178,7 +198,7 @@ fn search_path_name(directory: &str) -> &str {
     if directory.is_empty() { "$PATH" } else { directory }
 }
 
-pub(super) fn program(value: &Value, context: &Context) -> Result<(), String> {
+fn program(value: &Value, context: &Context) -> Result<(), String> {
     let name = value.as_str().unwrap_or_default();
     if name.is_empty() {
         return Err("is an empty string".to_owned());
@@ -222,7 +242,7 @@ pub(super) fn bin_directory(directory: &str, context: &Context) -> Vec<String> {
         .collect()
 }
 
-pub(super) fn data_dir(value: &Value, context: &Context) -> Result<(), String> {
+fn data_dir(value: &Value, context: &Context) -> Result<(), String> {
     let text = value.as_str().unwrap_or_default();
     if text.is_empty() {
         return Err("is an empty string".to_owned());

@@ -1,10 +1,9 @@
 //! `--validate-config`: reports all findings at once.
 //!
-//! The checks and their order match Patroni's, because deployment scripts depend on them; see [`rules`]. Each line begins with the location
+//! The checks and their order match Patroni's, because deployment scripts depend on them; see [`keys`]. Each line begins with the location
 //! of the key. Unknown keys are not findings; the agent warns about them.
 
 mod checks;
-mod rules;
 
 use std::path::Path;
 use std::process::Command;
@@ -14,12 +13,10 @@ use nix::unistd::{AccessFlags, access};
 use serde_json::{Map, Value};
 
 use super::error::ConfigError;
+use super::keys::{self, Key, Presence, Rule, Type};
 use super::local::LocalConfig;
 use super::tree::join;
 use super::{STORES, files, node, secrets, security, yaml};
-
-/// The lowest `ttl` that Patroni accepts, in seconds. Only `quorate.low_ttl` allows less.
-pub(crate) const STANDARD_MIN_TTL: u16 = 20;
 
 /// Options of `--validate-config`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -90,7 +87,7 @@ fn node_findings(local: &LocalConfig, subject: Subject) -> Vec<String> {
     // A host program may pass its own store to the agent.
     let needs_no_section = has_other_store || !context.inspects_host();
     let is_replaced = |outcome: &Outcome| needs_no_section && outcome.value.is_none() && STORES.contains(&outcome.path.as_str());
-    let outcomes = rules::root(low_ttl).check(&tree, &context).into_iter().filter(|outcome| !outcome.is_valid() && !is_replaced(outcome));
+    let outcomes = keys::root(low_ttl).check(&tree, &context).into_iter().filter(|outcome| !outcome.is_valid() && !is_replaced(outcome));
     let (paths, mut findings): (Vec<String>, Vec<String>) =
         outcomes.filter_map(|outcome| Some((outcome.path.clone(), format_finding(local, outcome)?))).unzip();
     // Check the configuration as a whole, without repeating findings.
@@ -219,16 +216,6 @@ impl Outcome {
     }
 }
 
-/// The JSON types.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Type {
-    Text,
-    Boolean,
-    Integer,
-    List,
-    Mapping,
-}
-
 impl Type {
     fn fits(self, value: &Value) -> bool {
         match self {
@@ -251,41 +238,6 @@ impl Type {
     }
 }
 
-/// Validates one value.
-type Check = fn(&Value, &Context) -> Result<(), String>;
-
-/// A constraint on a value.
-enum Rule {
-    /// The value has this type.
-    Is(Type),
-    /// The value has this type, if one is given, and passes the check.
-    Passes(Option<Type>, Check),
-    /// A number within bounds, optionally with a unit.
-    Number { strictly: bool, least: Option<i64>, most: Option<i64>, unit: Option<&'static str>, aligned: Option<i64> },
-    /// One of a fixed set of strings.
-    Choice { words: &'static [&'static str], exactly: bool },
-    /// A mapping with these keys. Other keys are ignored.
-    Keys(Vec<(Key, Rule)>),
-    /// A non-empty list whose items all satisfy this rule.
-    Each(Box<Rule>),
-    /// The value satisfies at least one of these rules.
-    Either(Vec<Rule>),
-    /// A directory with PostgreSQL's programs. An empty string means `PATH`.
-    BinDirectory,
-}
-
-/// Whether and how a key must be present.
-enum Key {
-    Required(&'static str),
-    Optional(&'static str),
-    /// An optional key that is checked as an empty string if it is absent.
-    OrEmpty(&'static str),
-    /// At least one of these keys, each with its own rule.
-    OneOf(Vec<(&'static str, Rule)>),
-    /// At most one of these keys, each with its own rule.
-    AtMostOneOf(Vec<(&'static str, Rule)>),
-}
-
 impl Rule {
     fn check(&self, value: &Value, context: &Context) -> Vec<Outcome> {
         let of_type = |expected: Type| {
@@ -296,9 +248,10 @@ impl Rule {
             }]
         };
         match self {
+            Self::Anything => Vec::new(),
             Self::Is(expected) => of_type(*expected),
             Self::Passes(Some(expected), _) if !expected.fits(value) => of_type(*expected),
-            Self::Passes(_, check) => vec![outcome_of(value, check(value, context))],
+            Self::Passes(_, check) => vec![outcome_of(value, checks::run(*check, value, context))],
             Self::Number { strictly: true, .. } if !Type::Integer.fits(value) => of_type(Type::Integer),
             Self::Number { least, most, unit, aligned, .. } => {
                 let fits = values::int(value, *unit).is_some_and(|number| {
@@ -314,8 +267,10 @@ impl Rule {
                     .is_some_and(|text| words.iter().any(|word| if *exactly { *word == text } else { word.eq_ignore_ascii_case(text) }));
                 vec![outcome_of(value, checks::ensure_valid(fits))]
             }
-            Self::Keys(keys) => match value {
-                Value::Object(map) => keys.iter().flat_map(|(key, rule)| key.check(rule, map, context)).collect(),
+            Self::Section(keys, _) => match value {
+                Value::Object(map) => {
+                    keys.chunk_by(|a, b| a.presence == b.presence).flat_map(|keys| check_keys(keys, map, context)).collect()
+                }
                 _ => of_type(Type::Mapping),
             },
             Self::Each(rule) => match value {
@@ -364,29 +319,23 @@ fn check_alternatives(rules: &[Rule], value: &Value, context: &Context) -> Vec<O
     results
 }
 
-impl Key {
-    fn check(&self, rule: &Rule, map: &Map<String, Value>, context: &Context) -> Vec<Outcome> {
-        let under_key = |key: &str, rule: &Rule, value: &Value| -> Vec<Outcome> {
-            rule.check(value, context).into_iter().map(|outcome| outcome.under_key(key)).collect()
-        };
-        let missing = |key: &str| Outcome::invalid(None, "is not defined.", Severity::Value).under_key(key);
-        match self {
-            Self::Required(key) => map.get(*key).map_or_else(|| vec![missing(key)], |value| under_key(key, rule, value)),
-            Self::Optional(key) => map.get(*key).map_or_else(Vec::new, |value| under_key(key, rule, value)),
-            Self::OrEmpty(key) => under_key(key, rule, map.get(*key).unwrap_or(&Value::String(String::new()))),
-            Self::OneOf(keys) if keys.iter().all(|(key, _)| !map.contains_key(*key)) => keys.iter().map(|(key, _)| missing(key)).collect(),
-            Self::AtMostOneOf(keys) if keys.iter().filter(|(key, _)| map.contains_key(*key)).count() > 1 => {
-                let names: Vec<String> = keys.iter().map(|(key, _)| format!("'{key}'")).collect();
-                let reason = format!("Multiple of ({}) provided", names.join(", "));
-                vec![Outcome::invalid(None, reason, Severity::Value)]
-            }
-            Self::OneOf(keys) | Self::AtMostOneOf(keys) => keys
-                .iter()
-                .filter_map(|(key, rule)| Some((key, rule, map.get(*key)?)))
-                .flat_map(|(key, rule, value)| under_key(key, rule, value))
-                .collect(),
-        }
+/// Checks adjacent `keys` that have the same presence.
+fn check_keys(keys: &[Key], map: &Map<String, Value>, context: &Context) -> Vec<Outcome> {
+    let present = keys.iter().filter(|key| map.contains_key(key.name)).count();
+    if present > 1 && keys[0].presence == Presence::AtMostOneOf {
+        let names: Vec<String> = keys.iter().map(|key| format!("'{}'", key.name)).collect();
+        return vec![Outcome::invalid(None, format!("Multiple of ({}) provided", names.join(", ")), Severity::Value)];
     }
+    let missing = || vec![Outcome::invalid(None, "is not defined.", Severity::Value)];
+    let check = |key: &Key| match (key.presence, map.get(key.name)) {
+        (Presence::Unchecked, _) => Vec::new(),
+        (_, Some(value)) => key.rule.check(value, context),
+        (Presence::OrEmpty, None) => key.rule.check(&Value::from(""), context),
+        (Presence::Required, None) => missing(),
+        (Presence::OneOf, None) if present == 0 => missing(),
+        (Presence::Optional | Presence::OneOf | Presence::AtMostOneOf, None) => Vec::new(),
+    };
+    keys.iter().flat_map(|key| check(key).into_iter().map(|outcome| outcome.under_key(key.name))).collect()
 }
 
 #[cfg(test)]
