@@ -830,7 +830,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::FakedProof("each_due_time_gets_one_backup_across_changes_of_the_leader"),
         rule: "SAF29",
         fault: "a backup does not serve the due time before its start",
-        changes: &[change("operation/backup_task/due.rs", "next_after(«last.started()»)", "last.started() - MINUTE")],
+        changes: &[change("admin/backup/due.rs", "next_after(«last.started()»)", "last.started() - MINUTE")],
     },
     Variant {
         name: "silent-member-has-stopped",
