@@ -24,7 +24,7 @@ suite[safety]="(binary(scenarios) and $(declared safety) or binary(kill) or pack
 suite[clusters]="(binary(scenarios) and not $(declared no_cluster))"
 
 # The budgets of `ci` and of both tiers together, which scripts/check-tiers enforces.
-declare -A most_clusters=([ci]=106 [all]=583)
+declare -A most_clusters=([ci]=106 [all]=586)
 declare -A fewest_safety_tests=([ci]=319 [all]=491)
 
 # The parts of `make test-all`. The first three need more than `scripts/install-deps test` installs.
