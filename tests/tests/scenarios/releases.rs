@@ -3,6 +3,8 @@
 //! `tests/tests/fixtures/README.md` describes the fixtures, and how to add a release.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -74,8 +76,9 @@ impl Release {
 /// Extracts the fixture `name` of the release `commit` into `directory`, whose owner gets the files.
 pub(crate) fn extract(commit: &str, name: &str, directory: &Path) -> Result<()> {
     let archive = Path::new(FIXTURES).join(commit).join(archive_name(name));
-    run(tar("--extract", &archive, directory).arg("--no-same-owner"))?;
-    run(Command::new("chown").arg("--recursive").arg("--reference").args([directory, directory]))
+    // The owner may be unable to open the archive, so it arrives on standard input.
+    let owner = fs::metadata(directory)?;
+    run(tar("--extract", Path::new("-"), directory).stdin(fs::File::open(archive)?).uid(owner.uid()).gid(owner.gid()))
 }
 
 fn archive_name(name: &str) -> String {
