@@ -159,7 +159,7 @@ test-image: package
 test-pods:
 	@scripts/install-deps pods
 	$(if $(QUORATE),,scripts/install-deps build && $(CARGO) build --locked --release -p agent --bin quorate)
-	tests/pods/run '$(or $(QUORATE),$(TARGET)/release/quorate)' $(addprefix -k ,$(ONLY))
+	tests/pods/run '$(or $(QUORATE),$(TARGET)/release/quorate)' "$$(scripts/released-agent)" $(addprefix -k ,$(ONLY))
 
 ## Test a real watchdog device in a virtual machine.
 test-watchdog:
@@ -189,7 +189,7 @@ check: check-ui check-chart
 	scripts/check-layout
 	scripts/ledger
 	shellcheck examples/routing/*.sh tests/src/hosts/boot.sh packaging/image/*
-	shellcheck --external-sources .ci/run scripts/{bench-archive,check-builds,check-tiers,dependency-cache,install-test-worker,package,package-crates,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{bench-archive,check-builds,check-tiers,dependency-cache,install-test-worker,package,package-crates,protoc-shim,released-agent,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# It builds the tests, and `make test` reuses that build.
 	$(MAKE) book

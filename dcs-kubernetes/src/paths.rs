@@ -59,6 +59,10 @@ impl Paths {
         format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", escaped(&self.namespace), escaped(name))
     }
 
+    pub(crate) fn controller_revision(&self, name: &str) -> String {
+        format!("/apis/apps/v1/namespaces/{}/controllerrevisions/{}", escaped(&self.namespace), escaped(name))
+    }
+
     /// Returns the path of the Services collection.
     pub(crate) fn services(&self) -> String {
         self.collection("services")

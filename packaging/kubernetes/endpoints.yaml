@@ -76,103 +76,6 @@ data:
       - encoding: UTF8
       - data-checksums
       - auth-host: scram-sha-256
-  pgbackrest-archive.sh: |
-    # shellcheck shell=sh
-    # archive.sh PGBACKREST_OPTION... FILE: archives a WAL file, and keeps the error for backup.sh. It runs in the data directory.
-    output=$(pgbackrest archive-push "$@" 2>&1)
-    status=$?
-    [ -z "$output" ] || printf '%s\n' "$output" >&2
-    if [ $status = 0 ]; then
-      rm -f pg_stat_tmp/archiver-error
-    else
-      printf '%s\n' "$output" >pg_stat_tmp/archiver-error
-    fi
-    exit $status
-  pgbackrest-backup.sh: |
-    # shellcheck shell=sh
-    # The agent runs this on the primary, with pgBackRest's options as arguments and libpq's variables in the environment.
-    set -u
-    set -- "$@" --pg1-path="$PGDATA" --pg1-port="$PGPORT"
-  
-    # Later, a missing stanza means that the repository is gone or not mounted. A new one would hide that.
-    if [ "$QUORATE_FIRST_BACKUP" = true ]; then
-      pgbackrest "$@" stanza-create || exit
-    fi
-    pgbackrest "$@" --type=full --log-level-console=detail backup
-    status=$?
-  
-    # With a full or read-only repository, pgBackRest reports only that the archiver is late.
-    if [ $status = 82 ] && [ -s pg_stat_tmp/archiver-error ]; then
-      echo "The archiver reports:"
-      tail -n 20 pg_stat_tmp/archiver-error
-    fi
-    exit $status
-  pgbackrest-probe.sh: |
-    # shellcheck shell=sh
-    # probe.sh SECONDS PGBACKREST_OPTION...: fails unless the repository responds within that time.
-    #
-    # pgBackRest retries an unreachable repository for minutes, and PostgreSQL waits for it before it streams, promotes or exits.
-    limit=$1
-    shift
-  
-    # A promotion asks for several files, and waits only for the first. The path is relative to the data directory.
-    failed_at=pg_stat_tmp/repository-probe-$limit
-    age=$(($(date +%s) - $(date -r "$failed_at" +%s 2>/dev/null || echo 0)))
-    if [ "$age" -ge 0 ] && [ "$age" -lt 20 ]; then
-      exit 1
-    fi
-  
-    timeout --foreground --signal=KILL "$limit" pgbackrest "$@" repo-ls archive >/dev/null 2>&1
-    # pgBackRest reports any other error itself, when it is asked for the file.
-    if [ $? = 137 ]; then
-      echo "the backup repository has not responded within $limit s" >&2
-      touch "$failed_at" 2>/dev/null
-      exit 1
-    fi
-  pgbackrest-unused.sh: |
-    # shellcheck shell=sh
-    # unused.sh STANZA PGBACKREST_OPTION...: fails if the repository has that stanza.
-    #
-    # All copies of a cluster have one system identifier, so pgBackRest would let them archive together and expire each other's backups.
-    stanza=$1
-    shift
-  
-    if ! files=$(pgbackrest "$@" repo-ls "backup/$stanza"); then
-      echo "$files" >&2
-      exit 1
-    fi
-    case $files in *backup.info*)
-      echo "ERROR: the new cluster's repository already has backups of $stanza. Recover from those, choose another repository, or confirm" \
-        "that their cluster is permanently gone (--reuse-repo, or the chart's recovery.reuseRepository)" >&2
-      exit 1
-      ;;
-    esac
-  member-api.sh: |
-    #!/bin/sh
-    # member-api.sh GROUP RESOURCE: prints a resource of the pod's namespace, as JSON. The image has no HTTP client.
-    set -eu
-    account=/var/run/secrets/kubernetes.io/serviceaccount
-    host=$KUBERNETES_SERVICE_HOST
-    case $host in
-      *[a-z]*) verify=-verify_hostname ;;
-      *) verify=-verify_ip ;;
-    esac
-  
-    # An HTTP/1.0 response is not chunked. s_client writes its progress to stderr.
-    response=$(
-      printf 'GET /%s/namespaces/%s/%s HTTP/1.0\r\nHost: %s\r\nAuthorization: Bearer %s\r\n\r\n' \
-        "$1" "$(cat $account/namespace)" "$2" "$host" "$(cat $account/token)" |
-        timeout 3 openssl s_client -quiet -verify_return_error -CAfile $account/ca.crt "$verify" "$host" \
-          -connect "$host:$KUBERNETES_SERVICE_PORT" 2>/dev/null
-    ) || response="no response, or an untrusted certificate"
-  
-    case $response in
-      'HTTP/1.'?' 200 '*) printf '%s\n' "$response" | sed '1,/^\r$/d' ;;
-      *)
-        printf 'cannot read %s: %s\n' "$2" "$(printf '%s\n' "$response" | sed 's/\r//; q')" >&2
-        exit 1
-        ;;
-    esac
   member-start.sh: |
     #!/bin/sh
     # Starts the agent with its priority as a successor and as a synchronous standby.
@@ -183,15 +86,12 @@ data:
     chart=${0%/*}
     config=/tmp/quorate.d
   
-    # The pods of an earlier chart also run this script when they restart. So the pod's own settings decide, and not the files next to it.
+    # Pods of the previous chart and image also run this script if they restart during an upgrade. So the pod's own settings decide, and not
+    # the files next to it, and the program may lack `pod-revision`.
     backs_up=$(sed -n '/^quorate:/,/^[^ ]/{/^  backup:/p;}' /etc/quorate/quorate.yml)
     recovers=${POD_HAS_RECOVERY_SOURCE:-}
-    if [ -n "$backs_up$recovers" ] && ! quorate --help | grep -q discard-wal; then
-      echo "the image's Quorate is older than the chart, and would ignore the values under backup and recovery: update image.tag" >&2
-      exit 1
-    fi
   
-    revision=$(sh "$chart/member-api.sh" apis/apps/v1 "controllerrevisions/$POD_REVISION" | sed -n 's/.*"revision": *\([0-9]\{1,\}\).*/\1/p')
+    revision=$(quorate pod-revision --controller-revision "$POD_REVISION" /etc/quorate/quorate.yml) || revision=
     [ -n "$revision" ] || echo "the pod's revision is unknown, so it gets the priority of the first one" >&2
     priority=$((${revision:-1} * 1000 - ${PATRONI_NAME##*-}))
   

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "packaging/helm/quorate"
 IMAGE = "quorate:" + re.search(r'appVersion: "(.*)"', (CHART / "Chart.yaml").read_text())[1]
+RELEASE, RELEASED_IMAGE = "88f66b62", "quorate:0.1.3"
 # Debian's `psql` is a wrapper that takes longer than a query.
 PSQL = max(Path("/usr/lib/postgresql").glob("*/bin/psql"), default="psql")
 

@@ -1,14 +1,15 @@
-"""image.py BASE QUORATE OUT: adds the program to the archive of base-image, and derives the pods' sandbox image from the result."""
+"""image.py BASE QUORATE RELEASED OUT: adds an image for each program, and the pods' sandbox image, to the archive of base-image."""
 
 import hashlib
 import io
 import json
+import os
 import shutil
 import sys
 import tarfile
 from pathlib import Path
 
-from harness import IMAGE
+from harness import IMAGE, RELEASED_IMAGE
 
 
 def add(archive, name, content):
@@ -27,22 +28,22 @@ def program_layer(program):
     return buffer.getvalue()
 
 
-def main(base, program, out):
+def main(base, program, released, out):
     with tarfile.open(base) as archive:
         [manifest] = json.load(archive.extractfile("manifest.json"))
         image = json.load(archive.extractfile(manifest["Config"]))
-    layer = program_layer(program)
-    image["rootfs"]["diff_ids"].append("sha256:" + hashlib.sha256(layer).hexdigest())
     del image["history"]
-    images = {IMAGE: image, "localhost/pause:1": image | {"config": {"Entrypoint": ["/usr/bin/sleep", "infinity"]}}}
+    pause = {"config": {"Entrypoint": ["/usr/bin/sleep", "infinity"]}}
 
     # The appended manifest.json overrides the first.
     with tarfile.open(shutil.copyfile(base, out), "a") as archive:
-        add(archive, "program.tar", layer)
         manifests = []
-        for number, (tag, config) in enumerate(images.items()):
-            add(archive, f"{number}.json", json.dumps(config).encode())
-            manifests.append({"Config": f"{number}.json", "RepoTags": [tag], "Layers": [*manifest["Layers"], "program.tar"]})
+        for number, (tag, file, changes) in enumerate([(IMAGE, program, {}), (RELEASED_IMAGE, released, {}), ("localhost/pause:1", os.devnull, pause)]):
+            layer = program_layer(file)
+            rootfs = image["rootfs"] | {"diff_ids": [*image["rootfs"]["diff_ids"], "sha256:" + hashlib.sha256(layer).hexdigest()]}
+            add(archive, f"{number}.tar", layer)
+            add(archive, f"{number}.json", json.dumps(image | changes | {"rootfs": rootfs}).encode())
+            manifests.append({"Config": f"{number}.json", "RepoTags": [tag], "Layers": [*manifest["Layers"], f"{number}.tar"]})
         add(archive, "manifest.json", json.dumps(manifests).encode())
 
 

@@ -14,7 +14,7 @@ from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
-from harness import CHART, IMAGE, ROOT, Failed, Installation, frozen_api_server, is_ready, released_chart, run, until
+from harness import CHART, IMAGE, RELEASE, ROOT, Failed, Installation, frozen_api_server, is_ready, released_chart, run, until
 
 # Each character has a meaning in YAML, SQL, a pgpass file or PgBouncer's user list.
 AWKWARD = "!a: #'b\" \\$(c)"
@@ -201,29 +201,49 @@ class Chart(unittest.TestCase):
             self.assertEqual([pod["status"]["containerStatuses"][0]["restartCount"] for pod in demo.pods().values()], [0, 0, 0])
 
     def test_the_released_chart_upgrades_under_writes(self):
-        """`--reuse-values` hides the defaults of all values that the released chart lacks."""
+        """The update is held back until a pod of the released chart and image has restarted with the new chart's files."""
         with Installation("released-chart") as demo:
-            released = released_chart("cd500ab", demo.directory)
-            demo.helm(chart=released, image={"tag": IMAGE.partition(":")[2]}, pgbouncer={"enabled": True, "replicas": 1})
+            backup = demo.create_repository(demo.directory / "repository") | {"schedule": "0 0 29 2 *", "retentionDays": 30}
+            demo.helm(chart=released_chart(RELEASE, demo.directory), backup=backup, pgbouncer={"enabled": True, "replicas": 1})
             demo.healthy()
-            pooled, passwords = pooled_client(demo), demo.secret()
+            await_backup(demo, "first")
+            pooled, passwords, labels = pooled_client(demo), demo.secret(), backup_labels(demo)
             self.assertRaisesRegex(Failed, "set fullnameOverride=demo", demo.helm, nameOverride="db")
-            with demo.writing("upgrade from cd500ab", pooled):
-                self.assertNotIn("bootstrap", demo.helm("--reuse-values"))
+
+            def update_from(ordinal):
+                strategy = {"updateStrategy": {"rollingUpdate": {"partition": ordinal}}}
+                demo.kubectl("patch", "statefulset", "demo", "--patch", json.dumps({"spec": strategy}))
+
+            def has_restarted():
+                pod = demo.get("pod", "demo-1")
+                return pod["status"]["containerStatuses"][0]["restartCount"] == 1 and is_ready(pod)
+
+            with demo.writing(f"upgrade from {RELEASE}", pooled):
+                update_from(3)
+                self.assertNotIn("bootstrap", demo.helm())
+                until("the pod has the new files", lambda: "member-api.sh" not in demo.execute("demo-1", "ls", "/etc/quorate/chart"))
+                demo.execute("demo-1", "kill", "1")
+                until("the released pod runs again", has_restarted)
+                self.assertIn("0.1.3", demo.execute("demo-1", "quorate", "--version"))
+                update_from(0)
                 demo.kubectl("rollout", "status", "deployment/demo-pgbouncer")
                 demo.healthy()
-            self.assertEqual(demo.secret(), passwords)
-            self.assertEqual(len(demo.get("pods", "--selector=app.kubernetes.io/instance=demo,application=quorate")["items"]), 3)
-            self.assertRaisesRegex(Failed, "set fullnameOverride=demo", demo.helm, fullnameOverride="db")
+            self.assertEqual((demo.secret(), backup_labels(demo)), (passwords, labels))
+            self.assertEqual(await_policy(demo), {"schedule": "0 0 29 2 *", "retention_days": "30"})
+            self.assertIn("failover_priority: 2000", demo.execute("demo-0", "cat", "/tmp/quorate.d/1-priority.yml"))
+            self.assertIn("Success", demo.execute("demo-0", "quoratectl", "restore", "demo", "--rehearse"))
 
-            # The new defaults add failsafe mode to `bootstrap`.
             uids = demo.uids()
-            self.assertIn("apply only to a new cluster", demo.helm("--reset-values", fullnameOverride="demo"))
-            self.assertNotIn("bootstrap", demo.helm())
             self.assertIn("apply only to a new cluster", demo.helm(bootstrap={"dcs": {"ttl": 40}}))
-            demo.healthy()
             self.assertEqual(demo.uids(), uids)
-            self.assertNotIn("failsafe_mode", demo.execute("demo-0", "quoratectl", "show-config"))
+
+    def test_an_older_cluster_is_refused(self):
+        with Installation("older") as demo:
+            for chart, tag in [("92eb7f6d", "own"), (RELEASE, "0.1.2")]:
+                demo.helm(chart=released_chart(chart, demo.directory), image={"tag": tag}, replicas=0)
+                self.assertRaisesRegex(Failed, "first upgrade to the chart and the image of 0.1.3", demo.helm, image={})
+            demo.helm(chart=released_chart(RELEASE, demo.directory), image={})
+            demo.helm()
 
     def test_a_parent_chart_has_two_clusters(self):
         """The check for a renamed cluster must not mistake one cluster for the other."""
@@ -392,7 +412,7 @@ class Backups(unittest.TestCase):
                 demo.helm(backup=backup | {"schedule": "* * * * *"})
                 demo.healthy()
                 await_backup(demo, "schedule")
-            self.assertRaisesRegex(Failed, "not a valid cron expression", demo.helm, backup=backup | {"schedule": "0 25 * * *"})
+            self.assertRaisesRegex(Failed, "backup.schedule cannot be", demo.helm, backup=backup | {"schedule": "0 25 * * *"})
             self.assertEqual(await_policy(demo), {"schedule": "* * * * *", "retention_days": "7"})
 
             uids = demo.uids()
@@ -404,37 +424,6 @@ class Backups(unittest.TestCase):
             )
             demo.healthy()
             self.assertEqual(demo.uids(), uids)
-
-    def test_the_released_chart_hands_over_its_backups_and_retention(self):
-        """The old pods also run the current program, with the released chart's scripts. The new values omit the raised retention."""
-        with Installation("released-backups") as demo:
-            backup = demo.create_repository(demo.directory / "repository") | {"schedule": "0 0 29 2 *"}
-            demo.helm(
-                chart=released_chart("92eb7f6d", demo.directory),
-                image={"tag": IMAGE.partition(":")[2]},
-                replicas=2,
-                backup=backup | {"options": {"repo1-retention-full": "30", "compress-type": "gz"}},
-            )
-            demo.healthy()
-            ctl = partial(demo.execute, "demo-0", "quoratectl")
-            await_backup(demo, "first")
-            former = backup_labels(demo)
-
-            backup["options"] = {"compress-type": "gz"}
-            with demo.writing("upgrade from 92eb7f6d"):
-                notes = demo.helm(backup=backup)
-                demo.healthy()
-            self.assertIn("member-pre-stop.pl", demo.get("configmap", "demo-setup")["data"], "the released pods call this hook")
-            self.assertIn("Set backup.retentionDays to 30", notes)
-            self.assertNotIn("bootstrap", notes)
-            self.assertEqual(await_policy(demo), {"schedule": "0 0 29 2 *", "retention_days": "30"})
-            self.assertNotIn("/etc/quorate/chart", demo.client().sql("SHOW archive_command"))
-            self.assertRegex(demo.execute("demo-0", "cat", "/etc/pgbackrest/pgbackrest.conf"), "compress-type *= *gz")
-
-            self.assertIn("Success", ctl("backup", "demo"))
-            self.assertLess(set(former), set(backup_labels(demo)))
-            self.assertIn("Success", ctl("restore", "demo", "--rehearse"))
-            until("the check passes", lambda: ctl("check"))
 
 
 class Handover(unittest.TestCase):
@@ -528,26 +517,23 @@ class Manifests(unittest.TestCase):
             demo.healthy()
 
     def test_endpoints_apply_over_the_released_manifest(self):
-        self.apply_over("04f14ec", "endpoints")
+        self.apply_over("endpoints")
 
     def test_configmaps_apply_over_the_released_manifest(self):
-        self.apply_over("df3a144", "configmaps")
+        self.apply_over("configmaps")
 
-    def apply_over(self, release, store):
-        """The old pods also run the current program; `make test-compat` covers mixed versions."""
+    def apply_over(self, store):
         file = f"packaging/kubernetes/{store}.yaml"
-        released = run("git", "-C", ROOT, "show", f"{release}:{file}")
-        with Installation(f"released-{store}", level="baseline") as demo:
-            demo.apply(re.sub(r"image: quorate:\S+", f"image: {IMAGE}", released).replace("change-me", "changed"))
-            demo.healthy(synchronous=False)
+        with Installation(f"released-{store}") as demo:
+            demo.apply(run("git", "-C", ROOT, "show", f"{RELEASE}:{file}").replace("change-me", "changed"))
+            demo.healthy()
             read_hba = "SELECT pg_read_file('pg_hba.conf')"
             passwords, hba = demo.secret(), demo.client().sql(read_hba)
 
-            demo.enforce("restricted")
-            with demo.writing(f"apply over {release}"):
+            with demo.writing(f"apply over {RELEASE}"):
                 demo.apply((ROOT / file).read_text().replace("change-me", "changed"))
-                primary = demo.healthy(synchronous=False)
-            self.assertEqual((demo.secret(), demo.client().sql(read_hba)), ({**passwords, "restapi": "changed"}, hba))
+                primary = demo.healthy()
+            self.assertEqual((demo.secret(), demo.client().sql(read_hba)), (passwords, hba))
             self.assertEqual(reload_status(demo.address(primary), ""), 401)
             self.assertEqual(reload_status(demo.address(primary), "changed"), 202)
             self.assertIn("Leader", demo.execute(primary, "quoratectl", "list"))

@@ -31,7 +31,7 @@ def pod_templates(text):
 
 def policy(text):
     """The settings of the Job, without the prefix `quorate.backup_`. None removes a setting."""
-    [job] = objects(text, "Job")
+    [job] = [job for job in objects(text, "Job") if "helm.sh/hook" not in job]
     assignments = [json.loads(argument).split("=", 2)[1:] for argument in re.findall('- ("--set=.*)', job)]
     return {key.removeprefix("quorate.backup_"): json.loads(value or "null") for key, value in assignments}
 
@@ -62,9 +62,6 @@ class Templates(unittest.TestCase):
             ({"database": {"name": "app", "owner": "é" * 32}}, "63 bytes"),
             ({"database": {"name": "app", "existingSecret": "demo-database"}}, "another name"),
             ({"backup": CLAIM | {"s3": {"bucket": "b"}}}, "two repositories"),
-            ({"backup": CLAIM | {"schedule": "nightly"}}, "backup.schedule .* five fields"),
-            ({"backup": CLAIM | {"fullSchedule": "0 25 * * *"}}, "backup.fullSchedule .* hour"),
-            ({"backup": CLAIM | {"rehearsalSchedule": "0 0 30 2 *"}}, "backup.rehearsalSchedule .* never occurs"),
             ({"backup": CLAIM | {"processes": 65}}, "processes"),
             ({"backup": CLAIM | {"options": {"repo1-retention-full-type": "count"}}}, "set backup.retentionDays"),
             ({"backup": CLAIM | {"options": {"repo1-retention-full": "2w"}}}, "not a number of days"),
@@ -250,78 +247,47 @@ class Backups(unittest.TestCase):
         self.assertEqual(policy(render(backup=CLAIM, extraEnv=[variable]))["retention_days"], 60)
         self.assertEqual(policy(render(backup=CLAIM | {"retentionDays": 9999999}))["retention_days"], 36500)
 
-    def test_an_upgrade_keeps_the_longest_retention(self):
-        """`helm template` looks nothing up, so a copy of the chart reads the installed objects from a value."""
-
-        def former(days, kind="time"):
-            file = f"[global]\nrepo1-retention-full={days}\nrepo1-retention-full-type={kind}\nstart-fast=y\n"
-            return {"metadata": {"annotations": {"pgbackrest.conf": file}}}
-
-        with tempfile.TemporaryDirectory() as directory:
-            chart = shutil.copytree(CHART, Path(directory) / "quorate")
-            file = chart / "templates/_backup.tpl"
-            file.write_text(re.sub(r'lookup "\S+" ("\w+") \S+ (\$name|\(.*?\))', r"dig \1 \2 dict $.Values.global", file.read_text()))
-            for template, pods, days in [
-                (former(30), {}, 30),
-                (former(3), {"demo-0": former(3)}, 7),
-                (former(10), {"demo-0": former(10), "demo-2": former(20)}, 20),
-                ({"metadata": {}}, {"demo-1": former(20)}, 20),
-                (former(30, "count"), {}, 7),
-            ]:
-                with self.subTest(template=template, pods=pods):
-                    members = {"spec": {"replicas": 2, "template": template}, "status": {"replicas": 3}}
-                    text = render(chart=chart, backup=CLAIM, **{"global": {"StatefulSet": {"demo": members}, "Pod": pods}})
-                    self.assertEqual(policy(text)["retention_days"], days)
-
-    def test_schedules_are_judged_as_by_the_agent(self):
-        schedules = json.loads(Path(__file__).with_name("schedules.json").read_text())
-        for schedule in schedules["accepted"]:
-            with self.subTest(schedule):
-                self.assertEqual(policy(render(backup=CLAIM | {"schedule": schedule}))["schedule"], schedule)
-        for schedule in schedules["refused"]:
-            with self.subTest(schedule):
-                self.assertRaisesRegex(Failed, "not a valid cron expression", render, backup=CLAIM | {"schedule": schedule})
-
-    def test_the_scripts_of_former_pods_stay(self):
-        for name in ("archive", "backup", "probe", "unused"):
-            self.assertIn(f"\n  pgbackrest-{name}.sh: |\n", render())
+    def test_a_hook_checks_the_schedules_that_are_set(self):
+        text = render("a" * 52, backup=CLAIM | {"schedule": "", "fullSchedule": "-x 'y' *"})
+        [hook] = [job for job in objects(text, "Job") if "helm.sh/hook: pre-install,pre-upgrade" in job]
+        self.assertEqual(re.findall('- "(--schedule.*)"', hook), ["--schedule=backup.fullSchedule=-x 'y' *"])
+        self.assertLessEqual(len(re.search(r"\n  name: (.*)", hook)[1]), 63)
+        self.assertNotIn("helm.sh/hook", render())
 
 
 class MemberStart(unittest.TestCase):
     BACKUP = "quorate:\n  backup:\n    stanza: demo\nscope: demo\n"
-    FORMER = "postgresql:\n  backup:\n    command: own\nquorate:\n  backup_command: own\ntags:\n  backup: true\n"
 
-    def start(self, config, files, commands="discard-wal", ordinal=0, **env):
-        """Runs the script in a temporary root, and returns the files from the chart that the agent gets."""
+    def start(self, config, files, revision="echo 2", ordinal=0, **env):
+        """Runs the script in a temporary root, and returns the priority and the files from the chart that the agent gets."""
         with tempfile.TemporaryDirectory() as directory:
             root = Path(directory)
             script = re.sub(r"(?<=[ =])/(etc/quorate|tmp|var/lib)/", f"{root}/", (CHART / "files/member-start.sh").read_text())
             contents = {name: f"file: {name}\n" for name in files} | {
                 "member-start.sh": script,
-                "member-api.sh": "echo '\"revision\": 1'",
                 "quorate.yml": config,
-                "quorate": f'#!/bin/sh\nif [ "$1" = --help ]; then echo "  {commands}"; else cat "$1"/*; fi',
+                "quorate": f'#!/bin/sh\nif [ "$1" = pod-revision ]; then {revision}; else cat "$1"/*; fi',
             }
             for name, content in contents.items():
                 (root / name).write_text(content)
             (root / "quorate").chmod(0o755)
             env |= {"PATH": f"{root}:{os.environ['PATH']}", "PATRONI_NAME": f"demo-{ordinal}", "POD_REVISION": "1"}
-            return re.findall("file: (.*)", run("sh", root / "member-start.sh", env=env))
+            output = run("sh", root / "member-start.sh", env=env)
+            return int(re.search(r"failover_priority: (\d+)", output)[1]), re.findall("file: (.*)", output)
 
-    def test_an_earlier_image_refuses_the_new_settings(self):
-        self.assertRaisesRegex(Failed, "update image.tag", self.start, self.BACKUP, ["bootstrap.yml"], commands="init")
-        self.assertRaisesRegex(Failed, "update image.tag", self.start, "", ["recovery.yml"], "init", POD_HAS_RECOVERY_SOURCE="true")
+    def test_a_pod_starts_without_its_revision(self):
+        self.assertEqual(self.start("", ["bootstrap.yml"], revision="exit 2", ordinal=1), (999, ["bootstrap.yml"]))
 
     def test_a_former_pod_starts_without_the_new_settings(self):
-        self.assertEqual(self.start(self.FORMER, ["bootstrap.yml", "retention.yml"], commands="init"), ["bootstrap.yml"])
-        self.assertEqual(self.start(self.FORMER, ["recovery.yml"], commands="init"), [])
+        self.assertEqual(self.start("scope: demo\n", ["bootstrap.yml", "retention.yml"]), (2000, ["bootstrap.yml"]))
+        self.assertEqual(self.start("scope: demo\n", ["recovery.yml"]), (2000, []))
 
     def test_a_new_cluster_gets_the_retention(self):
-        self.assertEqual(self.start(self.BACKUP, ["bootstrap.yml", "retention.yml"]), ["bootstrap.yml", "retention.yml"])
+        self.assertEqual(self.start(self.BACKUP, ["bootstrap.yml", "retention.yml"]), (2000, ["bootstrap.yml", "retention.yml"]))
 
     def test_only_the_first_pod_recovers(self):
         for ordinal, files in [(0, ["recovery.yml"]), (1, [])]:
-            self.assertEqual(self.start(self.BACKUP, ["recovery.yml"], ordinal=ordinal, POD_HAS_RECOVERY_SOURCE="true"), files)
+            self.assertEqual(self.start(self.BACKUP, ["recovery.yml"], ordinal=ordinal, POD_HAS_RECOVERY_SOURCE="true")[1], files)
 
 
 if __name__ == "__main__":

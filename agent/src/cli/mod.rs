@@ -2,7 +2,7 @@
 
 mod archive;
 #[cfg(feature = "kubernetes-unpinned")]
-mod pre_stop;
+mod chart;
 mod serve;
 
 use std::ffi::OsString;
@@ -99,10 +99,9 @@ enum Command {
     /// Restart the lease guard of a primary whose agent and guard have both died. The systemd unit runs this when the agent exits.
     #[command(hide = true)]
     ResumeGuard,
-    /// Wait until another pod can succeed this one as the leader. The Helm chart runs this as the preStop hook.
     #[cfg(feature = "kubernetes-unpinned")]
-    #[command(hide = true)]
-    PreStop(pre_stop::Options),
+    #[command(flatten)]
+    Chart(chart::Command),
     /// Keep a PgBouncer pointed at the primary, and hold its clients during a switchover.
     Router {
         /// The configuration; `scope`, `namespace`, the store, `quorate.router`, `ctl` and `log` are read.
@@ -228,7 +227,7 @@ pub fn main(registry: Registry) -> ExitCode {
         Some(Command::Apply(options)) => run_tool(apply::run(&options)),
         Some(Command::DiscardWal(options)) => run_tool(archive::discard(&options, environment)),
         #[cfg(feature = "kubernetes-unpinned")]
-        Some(Command::PreStop(options)) => run_tool(pre_stop::run(&options, environment)),
+        Some(Command::Chart(command)) => run_tool(command.run(environment)),
         Some(Command::Transfer(transfer)) => transfer.run(),
         Some(Command::Router { config }) => serve(Service::Router, Some(&config), environment, registry),
         Some(Command::DemoJanitor) => demo::janitor(),

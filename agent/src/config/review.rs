@@ -20,6 +20,7 @@ const MAX_QUOTED_CHARS: usize = 60;
 
 /// The keys of `quorate` that hold a cron expression.
 pub(crate) const SCHEDULES: [&str; 3] = ["backup_schedule", "backup_full_schedule", "backup_rehearsal_schedule"];
+pub(crate) const SCHEDULE_FORMAT: &str = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
 
 /// One finding.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,15 +144,17 @@ pub(crate) fn mistakes_with_accepted_parameters(document: &Map<String, Value>, a
     all.take(MAX_MISTAKES).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
 }
 
+pub(crate) fn is_valid_schedule(schedule: &Value) -> bool {
+    mistakes(&Map::from_iter([("quorate".to_owned(), json!({"backup_schedule": schedule}))])).is_empty()
+}
+
 /// Refuses a change to an invalid backup schedule. The agents would replace the working schedule with a default.
 pub(crate) fn check_new_schedule(before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), String> {
     for key in SCHEDULES {
         let path = format!("quorate.{key}");
         let Some(schedule) = value_at(after, &path) else { continue };
-        let schedule_only = Map::from_iter([("quorate".to_owned(), json!({key: schedule}))]);
-        if value_at(before, &path) != Some(schedule) && !mistakes(&schedule_only).is_empty() {
-            let expected = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
-            return Err(format!("`{path}` cannot be `{}`: it must be {expected}", quoted(schedule)));
+        if value_at(before, &path) != Some(schedule) && !is_valid_schedule(schedule) {
+            return Err(format!("`{path}` cannot be `{}`: it must be {SCHEDULE_FORMAT}", quoted(schedule)));
         }
     }
     Ok(())
@@ -240,18 +243,6 @@ mod tests {
         ] {
             let found = mistakes(document.as_object().unwrap());
             assert!(matches!(&found[..], [one] if one.is_invalid == is_invalid && one.text.contains(expected)), "{document}: {found:?}");
-        }
-    }
-
-    /// The Helm chart's test renders the same expressions.
-    #[test]
-    fn agent_and_helm_chart_accept_same_schedules() {
-        let lists: Value = serde_json::from_str(include_str!("../../../tests/pods/schedules.json")).unwrap();
-        for (list, is_accepted) in [("accepted", true), ("refused", false)] {
-            for (schedule, key) in lists[list].as_array().unwrap().iter().zip(SCHEDULES.iter().cycle()) {
-                let document = json!({"quorate": {*key: schedule}});
-                assert_eq!(check_new_schedule(&Map::new(), document.as_object().unwrap()).is_ok(), is_accepted, "{schedule}");
-            }
         }
     }
 

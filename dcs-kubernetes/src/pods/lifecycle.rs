@@ -1,4 +1,4 @@
-//! Reads which pods of a StatefulSet are ready, and which are about to be removed.
+//! Reads which pods of a StatefulSet are updated, ready, or about to be removed.
 
 use std::time::Duration;
 
@@ -34,6 +34,17 @@ impl Kubernetes {
         let pods = self.get_json(self.shared.paths.list(Kind::Pods), "list the pods", deadline).await?;
         let replicas = stateful_set["spec"]["replicas"].as_u64();
         Ok(pods["items"].as_array().into_iter().flatten().map(|pod| state_of(pod, replicas)).collect())
+    }
+
+    /// Returns the number of the StatefulSet's revision `name`. Each update has a higher one.
+    ///
+    /// # Errors
+    ///
+    /// The revision could not be read by the deadline.
+    #[doc(hidden)]
+    pub async fn revision_number(&self, name: &str, deadline: Deadline) -> Result<u64, Error> {
+        let revision = self.get_json(self.shared.paths.controller_revision(name), "read the pod's revision", deadline).await?;
+        Ok(revision["revision"].as_u64().unwrap_or(1))
     }
 
     async fn get_json(&self, path: String, operation: &'static str, deadline: Deadline) -> Result<Value, Error> {

@@ -7,15 +7,12 @@ set -eu
 chart=${0%/*}
 config=/tmp/quorate.d
 
-# The pods of an earlier chart also run this script when they restart. So the pod's own settings decide, and not the files next to it.
+# Pods of the previous chart and image also run this script if they restart during an upgrade. So the pod's own settings decide, and not
+# the files next to it, and the program may lack `pod-revision`.
 backs_up=$(sed -n '/^quorate:/,/^[^ ]/{/^  backup:/p;}' /etc/quorate/quorate.yml)
 recovers=${POD_HAS_RECOVERY_SOURCE:-}
-if [ -n "$backs_up$recovers" ] && ! quorate --help | grep -q discard-wal; then
-  echo "the image's Quorate is older than the chart, and would ignore the values under backup and recovery: update image.tag" >&2
-  exit 1
-fi
 
-revision=$(sh "$chart/member-api.sh" apis/apps/v1 "controllerrevisions/$POD_REVISION" | sed -n 's/.*"revision": *\([0-9]\{1,\}\).*/\1/p')
+revision=$(quorate pod-revision --controller-revision "$POD_REVISION" /etc/quorate/quorate.yml) || revision=
 [ -n "$revision" ] || echo "the pod's revision is unknown, so it gets the priority of the first one" >&2
 priority=$((${revision:-1} * 1000 - ${PATRONI_NAME##*-}))
 

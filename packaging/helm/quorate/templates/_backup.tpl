@@ -21,7 +21,7 @@ options: {{ toJson . }}
 {{- end }}
 
 {{/* The days of retention that the values ask for. As in pgBackRest, a variable overrides an option. */}}
-{{- define "quorate.wantedRetention" -}}
+{{- define "quorate.retention" -}}
 {{- $options := .Values.backup.options | default dict }}
 {{- $days := dig "repo1-retention-full" (.Values.backup.retentionDays | default 7 | int | toString) $options }}
 {{- $type := dig "repo1-retention-full-type" "time" $options }}
@@ -37,25 +37,6 @@ options: {{ toJson . }}
 {{- fail (printf "repo1-retention-full is %q, not a number of days: remove it from backup.options or extraEnv, and set backup.retentionDays" $days) }}
 {{- end }}
 {{- min (trim $days | atoi) 36500 }}
-{{- end }}
-
-{{/* The retention of the policy. Up to chart 0.1.2 each pod had its own, in an annotation, and an upgrade keeps the longest. */}}
-{{- define "quorate.retention" -}}
-{{- $days := include "quorate.wantedRetention" . | atoi }}
-{{- $name := include "quorate.name" . }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $pods := list .spec.template }}
-{{- range $ordinal := until (max .spec.replicas (dig "status" "replicas" 0 .) | int) }}
-{{- $pods = append $pods (lookup "v1" "Pod" $.Release.Namespace (print $name "-" $ordinal)) }}
-{{- end }}
-{{- range $pods }}
-{{- $file := dig "metadata" "annotations" "pgbackrest.conf" "" . }}
-{{- if regexMatch "(?m)^repo1-retention-full-type= *time *$" $file }}
-{{- $days = regexFind "(?m)^repo1-retention-full=.*" $file | trimPrefix "repo1-retention-full=" | trim | atoi | max $days }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- min $days 36500 }}
 {{- end }}
 
 {{/* The part of the policy that a new cluster needs before the Job has run. */}}

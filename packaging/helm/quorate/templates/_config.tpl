@@ -77,24 +77,12 @@ quorate:
 {{- mustMergeOverwrite $config ($values.config | default dict) | toYaml }}
 {{- end }}
 
-{{/* Not empty if an installed release has other values under `bootstrap`. Chart 0.1.1 kept them in the pods' configuration. */}}
+{{/* Not empty if an installed release has other values under `bootstrap`. */}}
 {{- define "quorate.bootstrapHasChanged" -}}
 {{- $name := include "quorate.name" . }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $former := dig "spec" "template" "metadata" "annotations" "quorate.yml" "" . }}
-{{- $installed := lookup "v1" "ConfigMap" $.Release.Namespace (print $name "-setup") | dig "data" "bootstrap.yml" $former | fromYaml }}
+{{- $installed := lookup "v1" "ConfigMap" $.Release.Namespace (print $name "-setup") | dig "data" "bootstrap.yml" "" | fromYaml }}
 {{- if and $installed.bootstrap (not (deepEqual $installed.bootstrap (include "quorate.agentConfig" $ | fromYaml).bootstrap)) }}true{{ end }}
-{{- end }}
-{{- end }}
-
-{{/* The installed preStop script of chart 0.1.2, while a pod may still call it. */}}
-{{- define "quorate.formerPreStopHook" -}}
-{{- $name := include "quorate.name" . }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $isUpdating := ne (dig "status" "currentRevision" "" .) (dig "status" "updateRevision" "" .) }}
-{{- if or $isUpdating (toJson .spec.template | contains "member-pre-stop.pl") }}
-{{- lookup "v1" "ConfigMap" $.Release.Namespace (print $name "-setup") | dig "data" "member-pre-stop.pl" "" }}
-{{- end }}
 {{- end }}
 {{- end }}
 

@@ -14,7 +14,7 @@ data:
   bootstrap.yml: |
     {{- pick $config "bootstrap" | toYaml | nindent 4 }}
   {{- if include "quorate.hasRepository" .Values.backup }}
-  {{- /* Not in bootstrap.yml, which the pods of earlier releases read too, and whose changes NOTES.txt reports. */}}
+  {{- /* Not in bootstrap.yml, whose changes NOTES.txt reports. */}}
   retention.yml: |
     bootstrap:
       dcs:
@@ -23,11 +23,5 @@ data:
   {{- end }}
   {{- with .Values.postgresql.version }}
   version: {{ int . | quote }}
-  {{- end }}
-  {{- /* Only the pods of chart 0.1.2 call these scripts, until an update has replaced them. A missing restore_command is fatal for a
-  standby, so the scripts stay unchanged, also without backups. */}}
-  {{- (.Files.Glob "files/pgbackrest-*").AsConfig | nindent 2 }}
-  {{- with include "quorate.formerPreStopHook" . }}
-  member-pre-stop.pl: {{ toJson . }}
   {{- end }}
   {{- (.Files.Glob "files/member-*").AsConfig | nindent 2 }}

@@ -17,6 +17,25 @@
 {{- end }}
 {{- end }}
 
+{{- /* An update that has not finished leaves pods that are older than the template. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $pods := list .spec.template }}
+{{- range $ordinal := until (max .spec.replicas (dig "status" "replicas" 0 .) | int) }}
+{{- $pods = append $pods (lookup "v1" "Pod" $.Release.Namespace (print $name "-" $ordinal)) }}
+{{- end }}
+{{- range $pods }}
+{{- $isMember := eq (dig "metadata" "labels" "application" "" .) "quorate" }}
+{{- range $container := dig "spec" "containers" list . }}
+{{- /* Charts before 0.1.3 have another preStop hook, or none. */}}
+{{- $hasOldChart := not (toJson $container.lifecycle | contains "quorate pre-stop") }}
+{{- $hasOldImage := regexMatch `:0\.1\.[012]($|[-@])` $container.image }}
+{{- if and $isMember (eq $container.name "quorate") (or $hasOldChart $hasOldImage) }}
+{{- fail "the cluster has pods from before 0.1.3, which cannot run beside this version: first upgrade to the chart and the image of 0.1.3, and wait until all pods are replaced" }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- $clusterWide := list "max_connections" "max_locks_per_transaction" "max_worker_processes" "max_prepared_transactions" "wal_level"
   "track_commit_timestamp" "max_wal_senders" "max_replication_slots" "wal_keep_size" "wal_log_hints" "hot_standby" }}
 {{- range keys .Values.postgresql.parameters }}
@@ -54,14 +73,6 @@
 {{- end }}
 {{- if and (not (include "quorate.hasRepository" $values)) (or ($values).existingSecret ($values).time ($values).cluster) }}
 {{- fail (printf "%s has no repository: set existingClaim or s3.bucket" $key) }}
-{{- end }}
-{{- end }}
-
-{{- if include "quorate.hasRepository" .Values.backup }}
-{{- range $key, $schedule := pick .Values.backup "schedule" "fullSchedule" "rehearsalSchedule" }}
-{{- with and $schedule (include "quorate.scheduleMistake" $schedule) }}
-{{- fail (printf "backup.%s is %q, which is not a valid cron expression: %s" $key $schedule .) }}
-{{- end }}
 {{- end }}
 {{- end }}
 

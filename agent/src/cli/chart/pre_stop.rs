@@ -5,24 +5,22 @@
 mod rules;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use dcs_core::model::{ClusterView, MemberName};
-use dcs_core::{BootClock, Dcs as _, Deadline, Timing};
-use dcs_kubernetes::{Config, Kubernetes, PodState, Who};
+use dcs_core::{Dcs as _, Deadline};
+use dcs_kubernetes::PodState;
 use ha_engine::settings::GlobalConfig;
 
 use self::rules::{Pod, Shutdown};
-use crate::config::{Environment, LocalConfig};
+use super::{READ_TIMEOUT, open_store};
+use crate::config::Environment;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The timeout of one read. Without the API server, the hook does not delay the shutdown.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Options {
+pub(in crate::cli) struct Options {
     /// The StatefulSet that this pod belongs to.
     #[arg(long, value_name = "NAME")]
     stateful_set: String,
@@ -49,14 +47,8 @@ pub(super) async fn run(options: &Options, environment: Environment) -> Result<(
 }
 
 async fn wait_for_successor(options: &Options, environment: Environment) -> Result<()> {
-    let settings = LocalConfig::load(Some(&options.config), environment)?.store()?;
-    ensure!(settings.section == "kubernetes", "{} has no section `kubernetes`", options.config.display());
+    let (store, settings) = open_store(&options.config, environment)?;
     let me = MemberName::from(settings.name.as_str());
-    let mut section = settings.options.clone();
-    section.extend(settings.namespace.iter().map(|namespace| ("namespace".to_owned(), namespace.as_str().into())));
-    let config = Config::from_section(&section)?;
-    let store = Kubernetes::new(config, &settings.scope, None, "".into(), Timing::default(), Arc::new(BootClock), Who::ControlTool);
-
     let mut logged = None;
     loop {
         let view = store.load(Deadline::after(READ_TIMEOUT)).await?;
