@@ -28,9 +28,11 @@ pub use crate::driver::handle::primary_work::NotPrimary;
 pub use crate::driver::handle::reload::{ReloadError, Supervisor, UnappliedConfig};
 #[doc(hidden)]
 pub use crate::driver::handle::stop::StopError;
-pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, RestartAnswer, Snapshot};
+pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, ReinitializeRefusal, RestartAnswer, Snapshot};
 #[doc(inline)]
 pub use crate::routers::Drained;
+#[doc(hidden)]
+pub use crate::stall::Stall;
 pub use crate::types::restart::{RestartRequest, ScheduledRestart};
 #[doc(hidden)]
 pub use crate::types::size::size;

@@ -15,10 +15,11 @@ use ha_engine::decide::observation::{PeerAnswer, PeerStatus, PeerTarget};
 use ha_engine::endpoint::ConnUrl;
 use ha_engine::health::Level;
 use ha_engine::ports::{PeerReport, Peers, Standing};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::http::{endpoint_url, explain};
-use crate::format::bounded;
+use crate::format::lenient;
+use crate::format::status::{Position, Positions, Status};
 
 /// Timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,8 +63,8 @@ impl HttpPeers {
         Ok((response.status().as_u16(), String::from_utf8_lossy(&read(&mut response).await?).into_owned()))
     }
 
-    /// Returns each member's response to `GET /patroni`, in order of arrival. The value is null if there is no JSON response.
-    async fn fetch_statuses(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, Value)> {
+    /// Returns each member's response to `GET /patroni`, in order of arrival. The status is empty if there is no JSON response.
+    async fn fetch_statuses(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, Status)> {
         let client = self.client();
         let requests: FuturesUnordered<_> = targets.iter().map(|target| fetch_status(&client, target, deadline)).collect();
         requests.collect().await
@@ -123,11 +124,10 @@ impl Peers for HttpPeers {
         }
         // The status of an agent whose PostgreSQL hangs may time out.
         let Ok(body) = fetch(&self.client(), &target.api_url, deadline.remaining()).await else { return true };
-        let status: Value = bounded::parse(&body).unwrap_or_default();
-        let is_other = !status["patroni"].is_object()
-            || differs(&status["patroni"]["name"], target.name.as_str())
-            || differs(&status["patroni"]["scope"], scope)
-            || system_id.is_some_and(|ours| differs(&status["database_system_identifier"], ours));
+        let status: Status = lenient::parse(&body).unwrap_or_default();
+        let is_other =
+            status.patroni.is_none_or(|it| differs(it.name.as_deref(), target.name.as_str()) || differs(it.scope.as_deref(), scope))
+                || system_id.is_some_and(|ours| differs(status.database_system_identifier.as_deref(), ours));
         if is_other {
             tracing::info!("another member or program now responds at {}", target.api_url);
         }
@@ -143,18 +143,18 @@ fn host_names(member: &Member) -> impl Iterator<Item = String> {
 }
 
 /// Whether a field of a status is present and not `expected`. Old versions of Patroni report no name.
-fn differs(reported: &Value, expected: &str) -> bool {
-    reported.as_str().is_some_and(|reported| !reported.is_empty() && reported != expected)
+fn differs(reported: Option<&str>, expected: &str) -> bool {
+    reported.is_some_and(|reported| !reported.is_empty() && reported != expected)
 }
 
-/// Parses the status of `target`. Returns null if a standby with another name responds at that address, because that node would
+/// Parses the status of `target`. Returns an empty one if a standby with another name responds at that address, because that node would
 /// otherwise be counted twice. A primary counts under any name.
-fn status_of(target: &PeerTarget, body: &[u8]) -> Value {
-    let status: Value = bounded::parse(body).unwrap_or_default();
-    let responder = &status["patroni"]["name"];
-    if differs(responder, target.name.as_str()) && read_status(&status).is_none_or(|status| status.in_recovery) {
-        tracing::warn!("Request failed to {}: GET {} (the member {responder} has this address)", target.name, target.api_url);
-        return Value::Null;
+fn status_of(target: &PeerTarget, body: &[u8]) -> Status {
+    let status: Status = lenient::parse(body).unwrap_or_default();
+    let responder = status.patroni.as_ref().and_then(|it| it.name.as_deref()).unwrap_or_default();
+    if differs(Some(responder), target.name.as_str()) && read_status(&status).is_none_or(|status| status.in_recovery) {
+        tracing::warn!("Request failed to {}: GET {} (the member {responder:?} has this address)", target.name, target.api_url);
+        return Status::default();
     }
     status
 }
@@ -209,7 +209,7 @@ async fn post(
     Ok((response.status() == http::StatusCode::OK && text == b"Accepted", position, String::from_utf8_lossy(&text).into_owned()))
 }
 
-async fn fetch_status(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> (MemberName, Value) {
+async fn fetch_status(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> (MemberName, Status) {
     let PeerTarget { name, api_url } = target;
     let status = match fetch(client, api_url, STATUS_TIMEOUT.min(deadline.remaining())).await {
         Ok(body) => {
@@ -218,7 +218,7 @@ async fn fetch_status(client: &reqwest::Client, target: &PeerTarget, deadline: D
         }
         Err(problem) => {
             tracing::warn!("Request failed to {name}: GET {api_url} ({problem})");
-            Value::Null
+            Status::default()
         }
     };
     (name.clone(), status)
@@ -226,9 +226,7 @@ async fn fetch_status(client: &reqwest::Client, target: &PeerTarget, deadline: D
 
 async fn fetch_health(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> Option<(MemberName, Level)> {
     let body = fetch(client, &target.api_url, STATUS_TIMEOUT.min(deadline.remaining())).await.ok()?;
-    let status = status_of(target, &body);
-    let is_reported = |level: &Level| status["quorate"]["health"]["status"] == level.as_str();
-    Some((target.name.clone(), [Level::Healthy, Level::Degraded, Level::Failed].into_iter().find(is_reported)?))
+    Some((target.name.clone(), status_of(target, &body).health()?.level()?))
 }
 
 async fn fetch(client: &reqwest::Client, url: &str, timeout: Duration) -> Result<Vec<u8>, String> {
@@ -252,54 +250,37 @@ pub(crate) async fn read_at_most(response: &mut reqwest::Response, limit: usize)
 }
 
 /// Converts a `GET /patroni` response into the report that an election uses.
-pub(crate) fn read_report(name: MemberName, document: &Value) -> PeerReport {
-    PeerReport::new(name, read_response(document), Standing::from_json(&document["quorate"]["standing"]))
-        .with_replayed(document["xlog"]["replayed_location"].as_u64().map(Lsn))
-        .with_failsafe(document["failsafe_mode_is_active"] == true)
+pub(crate) fn read_report(name: MemberName, status: &Status) -> PeerReport {
+    let standing = status.quorate.as_ref().and_then(|agent| Standing::from_json(agent.standing.as_ref()?));
+    PeerReport::new(name, read_response(status), standing)
+        .with_replayed(status.xlog.as_ref().and_then(|xlog| xlog.replayed_location.as_ref()?.lsn()))
+        .with_failsafe(status.failsafe_mode_is_active)
 }
 
-fn read_response(document: &Value) -> PeerAnswer {
-    read_status(document).map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
+fn read_response(status: &Status) -> PeerAnswer {
+    read_status(status).map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
 }
 
-/// Parses a `GET /patroni` response. Returns `None` if it has no WAL positions, as on a stopped or cloning node.
-pub(crate) fn read_status(document: &Value) -> Option<PeerStatus> {
-    // Some versions named this section `wal`.
-    let positions = ["wal", "xlog"].iter().find_map(|key| document.get(*key).filter(|value| !is_empty(value)))?;
-    let positions = positions.as_object()?;
-    let writes = position(positions, "location")? > Lsn::ZERO;
-    let role = document.get("role").and_then(Value::as_str);
-    let in_recovery = !writes && !matches!(role, Some("primary" | "master"));
-    let position =
-        if in_recovery { position(positions, "received_location")?.max(position(positions, "replayed_location")?) } else { Lsn::ZERO };
-    let patroni = document.get("patroni");
-    let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
+/// Returns `None` if the status has no WAL positions, as on a stopped or cloning node, or an unreadable one.
+pub(crate) fn read_status(status: &Status) -> Option<PeerStatus> {
+    let positions = [&status.wal, &status.xlog].into_iter().flatten().find(|positions| **positions != Positions::default())?;
+    let lsn = |position: &Option<Position>| position.as_ref().map_or(Some(Lsn::ZERO), Position::lsn);
+    let in_recovery = lsn(&positions.location)?.is_zero() && !status.is_primary();
+    let position = if in_recovery { lsn(&positions.received_location)?.max(lsn(&positions.replayed_location)?) } else { Lsn::ZERO };
     Some(PeerStatus {
         in_recovery,
         position,
-        timeline: document.get("timeline").and_then(Value::as_u64).and_then(|number| u32::try_from(number).ok()).and_then(Timeline::known),
-        tags: Tags(document.get("tags").and_then(Value::as_object).cloned().unwrap_or_default()),
-        watchdog_failed: document.get("watchdog_failed").and_then(Value::as_bool).unwrap_or(false),
-        scope: text(patroni.and_then(|patroni| patroni.get("scope"))),
-        system_id: text(document.get("database_system_identifier")),
+        timeline: status.timeline().and_then(Timeline::known),
+        tags: Tags(status.tags.clone()),
+        watchdog_failed: status.watchdog_failed,
+        scope: status.patroni.as_ref().and_then(|it| it.scope.clone()),
+        system_id: status.database_system_identifier.clone(),
     })
-}
-
-fn is_empty(value: &Value) -> bool {
-    value.is_null() || value.as_object().is_some_and(Map::is_empty)
-}
-
-/// Returns the WAL position at `key`: 0 if it is absent, and `None` if it is invalid.
-fn position(positions: &Map<String, Value>, key: &str) -> Option<Lsn> {
-    match positions.get(key) {
-        None | Some(Value::Null) => Some(Lsn::ZERO),
-        Some(value) => value.as_u64().map(Lsn),
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::Value;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
@@ -307,7 +288,7 @@ mod tests {
     use crate::client::http::HttpClientSettings;
 
     fn parse(document: &Value) -> Option<PeerStatus> {
-        read_status(document)
+        read_status(&lenient::read(document.clone())?)
     }
 
     #[test]
@@ -349,13 +330,14 @@ mod tests {
             json!({"state": "stopped", "role": "replica"}),
             json!({"xlog": {}}),
             json!({"xlog": null}),
+            json!({"xlog": 1}),
             json!({"xlog": [1]}),
             json!({"xlog": {"received_location": "far"}}),
             json!([]),
         ] {
             assert_eq!(parse(&document), None, "{document}");
         }
-        assert_eq!(read_status(&Value::Null), None);
+        assert_eq!(parse(&Value::Null), None);
     }
 
     /// Starts a server that sends `response` on every connection, or never responds if that is `None`. Returns its URL.
@@ -459,7 +441,7 @@ mod tests {
         let expected = json!({
             "name": "a", "conn_url": "postgres://a:5432/postgres", "api_url": "http://a:8008/patroni", "slots": {"a": 7},
         });
-        assert_eq!(bounded::parse::<Value>(body).unwrap(), expected);
+        assert_eq!(serde_json::from_str::<Value>(body).unwrap(), expected);
     }
 
     /// The first connection breaks, and the second one responds only after the minimum timeout.

@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::time::error::Elapsed;
 
 use crate::client::http::endpoint_url;
+use crate::format::error_kind::ErrorKind;
 
 /// An agent's response, including error statuses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub struct Answer {
     pub status: u16,
     /// The body.
     pub text: String,
+    /// The category of an error, if the agent names it.
+    pub kind: Option<ErrorKind>,
 }
 
 /// The agent could not be reached.

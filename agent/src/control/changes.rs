@@ -12,7 +12,6 @@ use dcs_core::model::{self, ClusterView, MemberName};
 use futures::stream::{BoxStream, Stream, StreamExt as _};
 use ha_engine::decide::journal::Rule;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -224,12 +223,10 @@ fn requested(view: &ClusterView, now: jiff::Timestamp) -> Option<Reason> {
 async fn reason_from_journal(agents: &dyn Agents, old: Option<&model::Member>, expected: Reason) -> Reason {
     let Some(old) = old.filter(|_| expected == Reason::Failover) else { return expected };
     let Ok(Ok(journal)) = timeout(JOURNAL_TIMEOUT, journal::read(agents, old, "journal")).await else { return expected };
-    let has_rule = |entry: &Value, rule: Rule| entry["rule"] == rule.name();
-    let entries = journal["entries"].as_array().into_iter().flatten();
-    let relevant =
-        entries.filter(|entry| [Rule::RaceWon, Rule::RequestAccepted, Rule::RequestImpossible].iter().any(|rule| has_rule(entry, *rule)));
-    match relevant.max_by_key(|entry| entry["last_time"].as_str()).filter(|entry| has_rule(entry, Rule::RequestAccepted)) {
-        Some(entry) if entry["facts"]["request"] == "switchover" => Reason::Switchover,
+    let rules = [Rule::RaceWon, Rule::RequestAccepted, Rule::RequestImpossible];
+    let relevant = journal.entries.iter().filter(|entry| rules.iter().any(|rule| entry.has_rule(*rule)));
+    match relevant.max_by_key(|entry| &entry.last_time).filter(|entry| entry.has_rule(Rule::RequestAccepted)) {
+        Some(entry) if entry.fact("request") == Some("switchover") => Reason::Switchover,
         Some(_) => Reason::ManualFailover,
         None => expected,
     }

@@ -217,7 +217,7 @@ impl Client {
 
     /// Returns the deadline for one store operation.
     pub(super) fn deadline(&self) -> Deadline {
-        Deadline::after(self.settings.patience().min(self.agents.timeout))
+        Deadline::after(self.settings.store_timeout().min(self.agents.timeout))
     }
 
     pub(crate) async fn view(&self) -> Result<ClusterView, Error> {

@@ -15,7 +15,7 @@ use super::requests::{self, loop_wait};
 use super::settle::OtherAgents;
 use crate::config::review;
 use crate::format::bounded;
-use crate::format::status_json::config_of;
+use crate::format::status::config_of;
 
 /// The dynamic configuration at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::agents::{Answer, Unreachable};
+pub use crate::format::error_kind::ErrorKind;
 
 /// An operation was refused, has failed, or has not finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,53 +17,6 @@ pub struct Error {
     pub message: String,
     /// The HTTP status of the agent's response.
     pub status: Option<u16>,
-}
-
-/// The category of an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum ErrorKind {
-    /// The client's own configuration is unusable.
-    Settings,
-    /// The store did not respond or denied access. A write may have happened.
-    Store,
-    /// An agent did not respond. It may have received the request.
-    Unreachable,
-    /// The operation did not end within the client's timeout, and may still be running.
-    Unfinished,
-    /// The operation began and failed.
-    Failed,
-    /// Refused: the store has no cluster of this name.
-    NoCluster,
-    /// Refused: the cluster has no leader.
-    NoLeader,
-    /// Refused: the expected leader is not the leader.
-    NotLeader,
-    /// Refused: the named member is the leader.
-    IsLeader,
-    /// Refused: the cluster has no member of this name.
-    UnknownMember,
-    /// Refused: the candidate cannot take over, or no member can.
-    NoCandidate,
-    /// Refused: the candidate is not a synchronous standby, and may lack acknowledged commits.
-    MayLoseCommits,
-    /// Refused: the cluster is in maintenance mode.
-    Paused,
-    /// Refused: the cluster is already in the requested mode.
-    AlreadySet,
-    /// Refused: another operation is running or scheduled.
-    Busy,
-    /// Refused: the member does not meet the conditions of the restart.
-    ConditionsNotMet,
-    /// Refused: the configuration has changed concurrently.
-    Conflict,
-    /// Refused: the request, or the configuration that it would apply, is invalid. A reload still applies the usable settings.
-    Invalid,
-    /// Refused: the agent does not accept the credentials, the certificate or the address of the client.
-    Unauthorized,
-    /// Refused: the agent has no such route.
-    Unsupported,
 }
 
 impl Error {
@@ -78,7 +32,7 @@ impl Error {
     }
 }
 
-/// Patroni distinguishes its refusals only by their text, and Quorate uses the same texts.
+/// Patroni and Quorate 0.1.3 distinguish their refusals only by their text.
 const KINDS_BY_TEXT: [(&str, ErrorKind); 10] = [
     ("status unknown", ErrorKind::Unfinished),
     ("is still starting", ErrorKind::Unfinished),
@@ -92,18 +46,14 @@ const KINDS_BY_TEXT: [(&str, ErrorKind); 10] = [
     ("paused state", ErrorKind::Paused),
 ];
 
+fn kind_by_text(status: u16, text: &str) -> Option<ErrorKind> {
+    let is_ambiguous = !matches!(status, 401 | 403 | 404 | 422 | 501);
+    KINDS_BY_TEXT.iter().find(|(known, _)| is_ambiguous && text.contains(known)).map(|(_, kind)| *kind)
+}
+
 impl From<Answer> for Error {
-    fn from(Answer { status, text }: Answer) -> Self {
-        let by_text = KINDS_BY_TEXT.iter().find(|(known, _)| text.contains(known)).map(|(_, kind)| *kind);
-        let kind = match status {
-            401 | 403 => ErrorKind::Unauthorized,
-            404 | 501 => ErrorKind::Unsupported,
-            422 => ErrorKind::Invalid,
-            400 => by_text.unwrap_or(ErrorKind::Invalid),
-            409 => by_text.unwrap_or(ErrorKind::Conflict),
-            412 => by_text.unwrap_or(ErrorKind::NoCandidate),
-            _ => by_text.unwrap_or(ErrorKind::Failed),
-        };
+    fn from(Answer { status, text, kind }: Answer) -> Self {
+        let kind = kind.or_else(|| kind_by_text(status, &text)).unwrap_or(ErrorKind::of_status(status));
         Self { kind, message: text, status: Some(status) }
     }
 }
@@ -122,3 +72,17 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_decides_only_if_the_agent_names_no_kind() {
+        let text = "the backup command printed: already in progress";
+        for (header, expected) in [("failed", ErrorKind::Failed), ("kind_of_a_later_release", ErrorKind::Busy), ("", ErrorKind::Busy)] {
+            let response = Answer { status: 503, text: text.to_owned(), kind: ErrorKind::from_header(header) };
+            assert_eq!(Error::from(response).kind, expected, "{header}");
+        }
+    }
+}

@@ -15,7 +15,7 @@ use super::error::{Error, ErrorKind};
 use super::journal;
 use super::preparation::Preparation;
 use super::requests::{self};
-use crate::format::status_json::{Status, config_of};
+use crate::format::status::config_of;
 
 /// The response text of a Patroni that is too old for `/switchover`.
 const NOT_SUPPORTED: &str = "Server does not support this operation";
@@ -365,7 +365,7 @@ impl Client {
             return false;
         }
         let Some(leader) = view.leader_member() else { return true };
-        !self.status(leader).await.is_ok_and(|status| Status(&status).is_running())
+        !self.status(leader).await.is_ok_and(|status| status.is_running())
     }
 
     /// Waits until a member other than `old` runs as the leader. If the client has no limit, the timeout restarts while `old` is

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::{Member, Role, ScheduledTime, ServerState};
 use http::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 use tokio::time::{Instant, sleep};
 
 use super::agents::Answer;
@@ -12,7 +12,7 @@ use super::client::{Client, STEP_TIMEOUT};
 use super::error::{Error, ErrorKind};
 use super::requests::POLL_INTERVAL;
 use super::settle::OtherAgents;
-use crate::format::status_json::Status;
+use crate::format::status::Status;
 
 /// A member that spends this long without data and without a running copy has failed to clone. After a successful copy, a member is in
 /// that state only briefly.
@@ -106,7 +106,7 @@ enum Progress {
 #[derive(Clone, Debug, Default)]
 struct NewServer {
     /// The start time of the server that must be replaced.
-    former_start: Option<Value>,
+    former_start: Option<String>,
     /// Whether a failed start may still be that of the former server.
     may_show_former_failure: bool,
     without_data: Duration,
@@ -114,30 +114,30 @@ struct NewServer {
 
 impl NewServer {
     /// Creates the tracker for a reinitialization. `before` is the member's status before the request.
-    fn replacing(before: &Value) -> Self {
-        let former_start = Some(before["postmaster_start_time"].clone()).filter(|time| !time.is_null());
-        Self { former_start, may_show_former_failure: Status(before).has_failed_to_start(), without_data: Duration::ZERO }
+    fn replacing(before: &Status) -> Self {
+        let former_start = before.postmaster_start_time.clone();
+        Self { former_start, may_show_former_failure: before.has_failed_to_start(), without_data: Duration::ZERO }
     }
 
     /// Evaluates the next `status`, which was requested `interval` after the previous one.
-    fn observe(&mut self, status: &Value, interval: Duration) -> Progress {
-        let state = Status(status).state().parse();
+    fn observe(&mut self, status: &Status, interval: Duration) -> Progress {
+        let state = status.state().parse();
         if matches!(state, Ok(ServerState::CreatingReplica)) {
             self.may_show_former_failure = false;
             return Progress::Copying;
         }
-        let is_without_data = status["role"] == Role::Uninitialized.as_str();
+        let is_without_data = status.role() == Some(Role::Uninitialized);
         // The time to remove the old data or to sync the copy depends on the data size, so it does not count towards the timeout.
-        if is_without_data && Status(status).has_task() {
+        if is_without_data && status.has_task() {
             return Progress::Working;
         }
         if is_without_data {
             self.without_data += interval;
         }
-        let is_former = self.former_start.as_ref() == Some(&status["postmaster_start_time"]);
+        let is_former = self.former_start.is_some() && self.former_start == status.postmaster_start_time;
         match state {
             Ok(ServerState::Running) if !is_former => Progress::Running,
-            Ok(ServerState::Running) if Status(status).has_no_task() => Progress::Failed("has kept its data; read its log"),
+            Ok(ServerState::Running) if status.has_no_task() => Progress::Failed("has kept its data; read its log"),
             Ok(ServerState::StartFailed | ServerState::RestartFailed) if !self.may_show_former_failure => {
                 Progress::Failed("could not start PostgreSQL; read its log")
             }
@@ -158,8 +158,8 @@ pub(crate) struct AwaitedServer {
 }
 
 impl AwaitedServer {
-    /// `before` is the member's status before the request, or `Null` if the former server has already stopped.
-    pub(crate) fn new(member: Member, before: &Value) -> Self {
+    /// `before` is the member's status before the request, or the default if the former server has already stopped.
+    pub(crate) fn new(member: Member, before: &Status) -> Self {
         Self { member, server: NewServer::replacing(before), responded_at: Instant::now(), progressed_at: Instant::now() }
     }
 }
@@ -215,7 +215,7 @@ impl Client {
     pub(super) async fn restart_member(&self, member: &Member, restart: &Restart) -> Result<(), Error> {
         match self.request_restart(member, restart, None).await {
             Err(error) if error.kind == ErrorKind::Unfinished && error.status.is_some() => {
-                self.await_server(AwaitedServer::new(member.clone(), &Value::Null)).await
+                self.await_server(AwaitedServer::new(member.clone(), &Status::default())).await
             }
             outcome => outcome.map(drop),
         }
@@ -255,7 +255,7 @@ impl Client {
             Progress::Copying => awaited.progressed_at = Instant::now(),
             Progress::Working if self.limit.is_none() => awaited.progressed_at = Instant::now(),
             Progress::Working | Progress::Waiting if is_overdue => {
-                let problem = format!("it has no new server, and is in the state `{}`; read its log", Status(&status).state());
+                let problem = format!("it has no new server, and is in the state `{}`; read its log", status.state());
                 return Err(Error::new(ErrorKind::Unfinished, problem));
             }
             Progress::Working | Progress::Waiting => {}
@@ -291,6 +291,7 @@ mod tests {
         let running =
             |start: &str, task: Option<&str>| json!({"state": "running", "postmaster_start_time": start, "quorate": {"task": task}});
         let state = |state: &str| json!({"state": state, "role": "replica"});
+        let typed = |status: &serde_json::Value| serde_json::from_value::<Status>(status.clone()).unwrap();
         let old = running("old", None);
         let empty = json!({"state": "stopped", "role": "uninitialized"});
         let copying = json!({"state": "creating replica", "role": "uninitialized"});
@@ -308,8 +309,8 @@ mod tests {
             (&state("start failed"), vec![state("start failed")], "Waiting"),
             (&state("start failed"), vec![copying.clone(), state("start failed")], "could not start"),
         ] {
-            let mut server = NewServer::replacing(before);
-            let verdicts = Vec::from_iter(after.iter().map(|status| server.observe(status, Duration::from_secs(10))));
+            let mut server = NewServer::replacing(&typed(before));
+            let verdicts = Vec::from_iter(after.iter().map(|status| server.observe(&typed(status), Duration::from_secs(10))));
             assert!(format!("{:?}", verdicts.last()).contains(expected), "{after:?}: {verdicts:?}");
         }
     }

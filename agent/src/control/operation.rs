@@ -14,7 +14,7 @@ use super::client::Client;
 use super::error::{Error, ErrorKind};
 use super::preflight::diagnostics;
 use super::requests::{Wait, leader_first};
-use crate::format::status_json::config_of;
+use crate::format::status::config_of;
 
 /// The timeout of a request that only reads or writes the operation's record.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

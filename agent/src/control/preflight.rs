@@ -12,7 +12,8 @@ use super::agents::{self, Agents, Answer};
 use super::client::Client;
 use super::error::{Error, ErrorKind};
 use crate::config::review::{self, Mistake};
-use crate::format::validation_json::Validation;
+use crate::format::lenient;
+use crate::format::validation::Validation;
 use crate::node::check::{Diagnostics, Finding};
 
 /// The timeout of `GET /diagnostics`. A fresh diagnosis may have to wait for one that is in progress.
@@ -80,17 +81,17 @@ impl Client {
 pub(crate) async fn diagnostics(agents: &dyn Agents, member: &Member) -> Option<Diagnostics> {
     let url = format!("{}?fresh=true", agents::url(member, Some("diagnostics")).ok()?);
     let response = agents::get_within(agents, &url, DIAGNOSTICS_TIMEOUT).await.ok()?.ok()?;
-    serde_json::from_str(&response.text).ok()
+    lenient::parse(&response.text)
 }
 
 fn validation(response: Result<Answer, Error>) -> Validation {
     let parsed = match response {
-        Ok(response) => serde_json::from_str(&response.text).ok(),
+        Ok(response) => lenient::parse(&response.text),
         // The agent could not derive its settings from the document.
         Err(Error { status: Some(422), message, .. }) => Some(Validation { rejected: vec![message], ..Validation::default() }),
         Err(_) => None,
     };
-    let reason = "whether PostgreSQL accepts the settings: the agent is unreachable or too old, or refuses the request";
+    let reason = "whether PostgreSQL accepts the settings: the agent is unreachable or Patroni, or refuses the request";
     parsed.unwrap_or_else(|| Validation { unchecked: vec![reason.to_owned()], ..Validation::default() })
 }
 

@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::preflight::printable;
-use crate::format::status_json::Status;
 
 /// The polling interval, which is about the delay after which a member reports that it is preparing to stop.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,6 +56,6 @@ impl Client {
 
     /// Returns the step that a slow planned stop of the member is waiting for.
     pub(super) async fn preparation(&self, member: &Member) -> Option<String> {
-        Status(&self.status(member).await.ok()?).preparing_stop().map(printable)
+        self.status(member).await.ok()?.preparing_stop().map(printable)
     }
 }

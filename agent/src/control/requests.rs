@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 use super::agents::{self, Agents as _, Answer};
 use super::client::{Client, STEP_TIMEOUT};
 use super::error::{Error, ErrorKind};
-use crate::format::python;
+use crate::format::status::Status;
+use crate::format::{lenient, python};
 
 /// The interval between two checks of a condition.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -81,11 +82,11 @@ impl Client {
     }
 
     /// Returns the member's response to `GET /patroni`.
-    pub(crate) async fn status(&self, member: &Member) -> Result<Value, Error> {
+    pub(crate) async fn status(&self, member: &Member) -> Result<Status, Error> {
         let unreachable = |reason: &str| Error::new(ErrorKind::Unreachable, reason);
         let response = agents::get_within(&self.agents, &agents::url(member, Some("patroni"))?, STATUS_TIMEOUT).await;
         let response = response.map_err(|_| unreachable("its agent does not respond"))??;
-        let status = serde_json::from_str(&response.text).ok().filter(|status: &Value| status["state"].is_string());
+        let status = lenient::parse(&response.text).filter(|status: &Status| status.state.is_some());
         status.ok_or_else(|| unreachable("its response has no `state` field"))
     }
 

@@ -13,6 +13,7 @@ use super::open;
 use crate::client::http::{BasicCredentials, CONNECT_TIMEOUT, HttpClientSettings, explain};
 use crate::client::peers::HttpPeers;
 use crate::config::{CtlSettings, LocalConfig};
+use crate::format::error_kind::{self, ErrorKind};
 
 /// The number of connection attempts.
 const ATTEMPTS: usize = 4;
@@ -99,10 +100,11 @@ impl Agents for RestClient {
             }
         };
         let status = response.status().as_u16();
+        let kind = response.headers().get(error_kind::HEADER).and_then(|value| ErrorKind::from_header(value.to_str().ok()?));
         let body = crate::client::peers::read_at_most(&mut response, MAX_RESPONSE)
             .await
             .map_err(|error| Unreachable(format!("{url}: {error}")))?;
-        Ok(Answer { status, text: String::from_utf8_lossy(&body).into_owned() })
+        Ok(Answer { status, kind, text: String::from_utf8_lossy(&body).into_owned() })
     }
 }
 

@@ -20,7 +20,7 @@ use super::handover::{Fallback, Kind, Request};
 use super::members::{Restart, version_number};
 use super::requests::Wait;
 use super::settle::OtherAgents;
-use crate::format::status_json::{Status, config_of};
+use crate::format::status::{Status, config_of};
 use crate::node::check::{self, Diagnostics, Responses};
 
 /// How long the cluster may take to be ready before the first step.
@@ -133,7 +133,7 @@ impl Run<'_> {
         } else if self.plan.is_due(&statuses, &leader) {
             statuses = self.move_leader(&statuses).await?;
         }
-        let is_pending = |member: &&Member| statuses.of(&member.name).is_some_and(|status| Status(status).flag("pending_restart"));
+        let is_pending = |member: &&Member| statuses.of(&member.name).is_some_and(|status| status.pending_restart);
         match self.plan.members.iter().filter(is_pending).find(|member| self.plan.is_due(&statuses, member)) {
             Some(member) => Err(Error::new(ErrorKind::Failed, format!("{} still has a pending restart", member.name))),
             None => Ok(self.plan.leader.name.clone()),
@@ -179,7 +179,7 @@ impl Run<'_> {
         self.plan.leader = client.member(moved.new_leader.as_str()).await?;
         let statuses = self.catch_up().await?;
         // A standby leader steps down without a restart.
-        let started = |responses: &Responses| responses.of(&old.name).map(|status| status["postmaster_start_time"].clone());
+        let started = |responses: &Responses| responses.of(&old.name).map(|status| status.postmaster_start_time.clone());
         if started(&statuses) == started(before) { self.restart(&old).await } else { Ok(statuses) }
     }
 
@@ -197,9 +197,9 @@ impl Plan<'_> {
 
     /// Whether `member` meets the conditions of the restart.
     fn is_due(&self, statuses: &Responses, member: &Member) -> bool {
-        statuses.of(&member.name).map(Status).is_some_and(|status| {
-            let is_old = self.older_than.is_none_or(|version| status.server_version().is_none_or(|running| running < version));
-            is_old && (!self.restart.pending || status.flag("pending_restart"))
+        statuses.of(&member.name).is_some_and(|status| {
+            let is_old = self.older_than.is_none_or(|version| status.server_version.is_none_or(|running| running < version));
+            is_old && (!self.restart.pending || status.pending_restart)
         })
     }
 
@@ -219,15 +219,14 @@ impl Plan<'_> {
             if let Some(obstacle) = observed.as_ref().ok().and_then(|(view, _)| self.obstacle(view)) {
                 return Err(obstacle);
             }
-            let status = |member: &Member| observed.as_ref().ok().and_then(|(_, statuses)| statuses.of(&member.name)).map(Status);
+            let status = |member: &Member| observed.as_ref().ok().and_then(|(_, statuses)| statuses.of(&member.name));
             if let Some(member) = self.members.iter().find(|member| status(member).is_some_and(Status::has_failed_to_start)) {
                 let error = Error::new(ErrorKind::Failed, format!("{} is in the state `start failed`", member.name));
                 return Err(self.client.with_start_failure(member, error).await);
             }
             let settled = observed.and_then(|(_, statuses)| {
                 let goal = *goal.get_or_insert(running(&statuses, &self.leader.name)?.received());
-                let positions =
-                    self.standbys().filter_map(|standby| statuses.of(&standby.name)).map(|status| Status(status).replayed().min(goal));
+                let positions = self.standbys().filter_map(|standby| statuses.of(&standby.name)).map(|status| status.replayed().min(goal));
                 let total = Some(positions.map(u128::from).sum::<u128>());
                 if self.client.limit.is_none() && total > replayed {
                     replayed = total;
@@ -266,12 +265,12 @@ fn failed(action: &str, member: &Member, error: Error) -> Error {
     Error { message: format!("the {action} of {} failed: {}", member.name, error.message), ..error }
 }
 
-fn running<'a>(statuses: &'a Responses, member: &MemberName) -> Result<Status<'a>, String> {
-    let status = statuses.of(member).map(Status).ok_or_else(|| format!("{member} does not respond"))?;
+fn running<'a>(statuses: &'a Responses, member: &MemberName) -> Result<&'a Status, String> {
+    let status = statuses.of(member).ok_or_else(|| format!("{member} does not respond"))?;
     if status.is_running() { Ok(status) } else { Err(format!("{member} is in the state `{}`", status.state())) }
 }
 
-fn has_caught_up(standby: &Member, status: Status<'_>, goal: u64) -> Result<(), String> {
+fn has_caught_up(standby: &Member, status: &Status, goal: u64) -> Result<(), String> {
     let (name, tags) = (&standby.name, &standby.record.tags);
     // A standby that restores from the archive is always behind. A `nofailover` standby may delay its replay, and stream only afterwards.
     match tags.nostream() || tags.nofailover() {
@@ -287,5 +286,5 @@ fn lowered_flags(statuses: &Responses, member: &Member) -> Vec<bool> {
         let numbers = values::int(new, None).zip(values::int(old, None));
         AT_LEAST_THE_PRIMARYS.iter().any(|(known, _)| *known == name) && numbers.is_some_and(|(new, old)| new < old)
     };
-    statuses.of(&member.name).into_iter().flat_map(|status| Status(status).pending()).map(lowers).collect()
+    statuses.of(&member.name).into_iter().flat_map(|status| status.pending()).map(lowers).collect()
 }

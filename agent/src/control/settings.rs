@@ -65,7 +65,7 @@ impl Settings {
     }
 
     /// Returns the timeout of one store operation, which is twice `retry_timeout`.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn store_timeout(&self) -> Duration {
         self.retry_timeout * 2
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::client::Client;
 use super::error::{Error, ErrorKind};
 use super::requests::loop_wait;
-use crate::format::status_json::Status;
+use crate::format::status::{REJECTED, Status};
 
 /// The time that a member may take in addition to two HA cycles.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -40,14 +40,14 @@ impl OtherAgents {
 struct ConfigWait {
     others: OtherAgents,
     /// The times at which each agent that reports no revision has read the store.
-    store_reads: BTreeMap<MemberName, BTreeSet<u64>>,
+    store_reads: BTreeMap<MemberName, BTreeSet<i64>>,
     /// A message for each member that has rejected or deferred the configuration.
     unapplied: Vec<String>,
 }
 
 impl ConfigWait {
     /// Whether `member` has applied the configuration and published its effect, or has reported that it will not.
-    fn is_settled(&mut self, view: &ClusterView, member: &Member, status: Status<'_>) -> bool {
+    fn is_settled(&mut self, view: &ClusterView, member: &Member, status: &Status) -> bool {
         // Agents ignore an empty or damaged configuration.
         let Some(config) = view.config.as_ref().filter(|config| config.data.as_ref().is_some_and(|data| !data.is_empty())) else {
             return true;
@@ -56,7 +56,7 @@ impl ConfigWait {
             if unapplied.revision != config.revision.as_str() {
                 return false;
             }
-            let why = if unapplied.is_rejected {
+            let why = if unapplied.reason == REJECTED {
                 "has rejected the configuration; read its log"
             } else {
                 "defers the configuration until an upgrade or restore has ended"
@@ -67,7 +67,7 @@ impl ConfigWait {
         if let Some(applied) = status.config_revision() {
             return applied == config.revision.as_str() && publishes_pending_restart(member, status);
         }
-        let Some(last_read) = status.last_store_read().filter(|_| self.others == OtherAgents::Await) else {
+        let Some(last_read) = status.dcs_last_seen.filter(|_| self.others == OtherAgents::Await) else {
             return true;
         };
         // The first read may predate the write. The second read sees the configuration, and the third shows that this cycle has ended.
@@ -96,7 +96,7 @@ impl Client {
     /// Waits until the member keys in `names`, or all if it is empty, show the result of a restart. The restart has succeeded even if a
     /// key is late, so that is only logged.
     pub(super) async fn await_member_keys(&self, names: &[String]) {
-        let is_done = |_: &ClusterView, member: &Member, status: Status<'_>| {
+        let is_done = |_: &ClusterView, member: &Member, status: &Status| {
             let is_streaming_unpublished = status.is_streaming() && member.record.replication_state.as_deref() != Some(STREAMING);
             member.record.is_running() == status.is_running() && !is_streaming_unpublished && publishes_pending_restart(member, status)
         };
@@ -110,7 +110,7 @@ impl Client {
         &self,
         names: &[String],
         problem: &str,
-        mut is_done: impl FnMut(&ClusterView, &Member, Status<'_>) -> bool + Send,
+        mut is_done: impl FnMut(&ClusterView, &Member, &Status) -> bool + Send,
     ) -> Result<(), Error> {
         let mut view = self.view().await?;
         let wait = self.wait_at_most(GRACE_PERIOD + 2 * Duration::from_secs(loop_wait(&view).into()));
@@ -125,7 +125,7 @@ impl Client {
                 let is_awaited = match status {
                     Ok(status) => {
                         unresponsive_since.remove(&member.name);
-                        !is_done(&view, member, Status(&status))
+                        !is_done(&view, member, &status)
                     }
                     Err(_) => unresponsive_since.entry(member.name.clone()).or_insert_with(Instant::now).elapsed() < UNRESPONSIVE_TIMEOUT,
                 };
@@ -148,6 +148,6 @@ impl Client {
     }
 }
 
-fn publishes_pending_restart(member: &Member, status: Status<'_>) -> bool {
-    member.record.pending_restart.is_some() == status.flag("pending_restart")
+fn publishes_pending_restart(member: &Member, status: &Status) -> bool {
+    member.record.pending_restart.is_some() == status.pending_restart
 }

@@ -25,7 +25,6 @@ use super::config::Config;
 use super::error::{Error, ErrorKind};
 use super::members::Restart;
 use super::requests::{Wait, loop_wait};
-use crate::format::status_json::Status;
 use crate::format::stop_record::StopRecord;
 
 /// How long a start waits for the store and the leader's agent, and later for the standbys to stream.
@@ -140,8 +139,8 @@ impl<'a> Run<'a> {
             sleep(REPORT_INTERVAL).await;
             for member in members {
                 let Ok(status) = self.client.status(member).await else { continue };
-                if Status(&status).has_task() {
-                    let work = Status(&status).preparing_stop().unwrap_or("PostgreSQL is shutting down");
+                if status.has_task() {
+                    let work = status.preparing_stop().unwrap_or("PostgreSQL is shutting down");
                     (self.print)(&format!("Still stopping {}: {work}", member.name));
                 }
             }

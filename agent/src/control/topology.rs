@@ -4,7 +4,7 @@ use dcs_core::model::{self, ClusterView, Lsn, MemberName, ServerState, Tags, Tim
 use ha_engine::decide::observation::STREAMING;
 use serde::{Deserialize, Serialize};
 
-use crate::format::cluster_json::{self, Modes};
+use crate::format::cluster::{self, Modes};
 
 /// The state of a cluster, as its members last published it. They publish every `loop_wait`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -120,7 +120,7 @@ impl Member {
         let replayed = record.replay_lsn.or(record.xlog_location).filter(|lsn| follows && *lsn != Lsn::ZERO);
         Self {
             name: member.name.clone(),
-            role: match cluster_json::role(view, modes, member) {
+            role: match cluster::role(view, modes, member) {
                 "leader" => Role::Leader,
                 "standby_leader" => Role::StandbyLeader,
                 "sync_standby" => Role::SyncStandby,

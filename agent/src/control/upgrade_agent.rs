@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use dcs_core::model::Member;
 use http::Method;
-use serde_json::Value;
 
 use super::agents::Answer;
 use super::client::Client;
 use super::error::{Error, ErrorKind};
 use super::requests::Wait;
-use crate::format::status_json::Status;
+use crate::format::lenient;
+use crate::format::status::Status;
 use crate::node::check::Diagnostics;
 
 /// The timeout for the new agent to respond and take over.
@@ -37,7 +37,7 @@ impl Client {
         let members = self.view().await?.members;
         let statuses = futures::future::join_all(members.iter().map(|member| self.status(member))).await;
         for (member, status) in members.iter().zip(statuses) {
-            if let Some(problem) = status.ok().and_then(|status| Status(&status).unsupported_release(member.name.as_str())) {
+            if let Some(problem) = status.ok().and_then(|status| status.unsupported_release(member.name.as_str())) {
                 return Err(Error::new(ErrorKind::Unsupported, problem));
             }
         }
@@ -59,37 +59,37 @@ impl Client {
         }
         let after = Wait::new(TAKEOVER_TIMEOUT).until(async || self.takeover(member, &before, is_leader).await).await?;
         self.ensure_started(member, &after).await?;
-        let version = |status| Status(status).agent_version().unwrap_or("unknown").to_owned();
+        let version = |status: &Status| status.agent_version().unwrap_or("unknown").to_owned();
         Ok(Upgraded { from: version(&before), to: version(&after) })
     }
 
     /// Returns the status of the new agent, once that has taken over or has failed to start the server.
-    async fn takeover(&self, member: &Member, before: &Value, is_leader: bool) -> Result<Value, Error> {
+    async fn takeover(&self, member: &Member, before: &Status, is_leader: bool) -> Result<Status, Error> {
         let (_, after) = self.health_check(member, "patroni").await?;
-        if after["quorate"]["started"] == before["quorate"]["started"] {
+        if after.agent_started() == before.agent_started() {
             return Err(Error::new(ErrorKind::Unfinished, "the old agent is still running; read its log"));
         }
-        if Status(&after).has_failed_to_start() {
+        if after.has_failed_to_start() {
             return Ok(after);
         }
-        if after["state"] != before["state"] || (is_leader && self.health_check(member, "leader").await?.0 != 200) {
+        if after.state != before.state || (is_leader && self.health_check(member, "leader").await?.0 != 200) {
             return Err(Error::new(ErrorKind::Unfinished, "the new agent has not taken over; read its log"));
         }
         Ok(after)
     }
 
-    async fn ensure_started(&self, member: &Member, status: &Value) -> Result<(), Error> {
-        if !Status(status).has_failed_to_start() {
+    async fn ensure_started(&self, member: &Member, status: &Status) -> Result<(), Error> {
+        if !status.has_failed_to_start() {
             return Ok(());
         }
         Err(self.with_start_failure(member, Error::new(ErrorKind::Failed, "it is in the state `start failed`")).await)
     }
 
     /// Requests a health check endpoint, and returns the status code and the JSON body.
-    async fn health_check(&self, member: &Member, endpoint: &str) -> Result<(u16, Value), Error> {
-        let Answer { status, text } = self.call_within(STATUS_TIMEOUT, member, Method::GET, endpoint).await?;
+    async fn health_check(&self, member: &Member, endpoint: &str) -> Result<(u16, Status), Error> {
+        let Answer { status, text, .. } = self.call_within(STATUS_TIMEOUT, member, Method::GET, endpoint).await?;
         let body =
-            serde_json::from_str(&text).map_err(|_| Error::new(ErrorKind::Failed, format!("its agent responds with status {status}")))?;
+            lenient::parse(&text).ok_or_else(|| Error::new(ErrorKind::Failed, format!("its agent responds with status {status}")))?;
         Ok((status, body))
     }
 

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::control::agents::Agents;
 use crate::control::check::get;
-use crate::format::status_json::{Status, config_of};
+use crate::format::status::{Status, config_of};
 use crate::node::check;
 use ha_engine::size;
 
@@ -36,12 +36,10 @@ impl Comparison {
             check::statuses(&others, |url| get(agents, url))
         );
         let standbys = standbys_by_wal(view, &config_of(view), scope, &responses.reports());
-        let is_healthy = |status: Status<'_>| status.is_running() && status.health_problem().is_none_or(|(level, _)| level != "failed");
-        let holder_works = view
-            .leader_name()
-            .zip(holder_response.ok())
-            .is_some_and(|(name, response)| response.of(name).map(Status).is_some_and(is_healthy));
-        let is_primary = |name| responses.of(name).map(Status).is_some_and(|status| is_healthy(status) && status.is_primary());
+        let is_healthy = |status: &Status| status.is_running() && status.health_problem().is_none_or(|(level, _)| level != "failed");
+        let holder_works =
+            view.leader_name().zip(holder_response.ok()).is_some_and(|(name, response)| response.of(name).is_some_and(is_healthy));
+        let is_primary = |name| responses.of(name).is_some_and(|status| is_healthy(status) && status.is_primary());
         let names = others.iter().map(|member| &member.name);
         let has_working_leader = holder_works || names.clone().any(is_primary);
         let unresponsive = names.filter(|name| !is_primary(name) && standbys.iter().all(|standby| standby.name != **name));

@@ -164,7 +164,7 @@ impl Tool {
     /// Adds an agent's response to a request such as `POST http://pg0:8008/reload`. Several responses to the same request are returned in
     /// order, and the last one repeats.
     pub(crate) fn agent(self, request: &str, status: u16, text: &str) -> Self {
-        let response = Answer { status, text: text.to_owned() };
+        let response = Answer { status, text: text.to_owned(), kind: None };
         self.agents.lock().responses.push((request.to_owned(), response));
         self
     }

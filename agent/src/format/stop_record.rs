@@ -21,7 +21,7 @@ pub(crate) struct StopRecord {
     pub(crate) leader: String,
     /// The primary's timeline. A standby cluster has none of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) timeline: Option<u64>,
+    pub(crate) timeline: Option<u32>,
     /// The other members whose servers were running.
     pub(crate) standbys: BTreeSet<String>,
     pub(crate) was_paused: bool,

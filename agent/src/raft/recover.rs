@@ -36,7 +36,7 @@ pub(crate) async fn run(local: &LocalConfig, force: bool, console: &mut Console)
     })
     .await?;
     let view = RaftNodes::new(&other_nodes_config(&config, &address, &report))
-        .with_patience(POLL_TIMEOUT)
+        .with_timeout(POLL_TIMEOUT)
         .look(Deadline::after(POLL_TIMEOUT))
         .await;
     if let Some(alive) = view.statuses().find(|status| status.leader.is_some() && status.has_quorum) {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::route::{AgentStatus, Drain, Reports, Request};
 use crate::client::http::{endpoint_url, explain};
-use crate::format::router_json::{Reads, Report, RouterRequest, State};
+use crate::format::router::{Reads, Report, RouterRequest, State};
 
 /// The timeout of a request, in addition to the time for which the agent holds a long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -37,7 +37,7 @@ use self::process::Pass;
 use self::route::{Address, AgentStatus, Routing};
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::config::{ConfigError, KeyError, LocalConfig, stores};
-use crate::format::router_json::Reads;
+use crate::format::router::Reads;
 
 /// The interval between two passes when the router is idle.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use super::process::{Pass, Process};
 use super::route::{Drain, Routing};
 use super::steps::{Entries, Wanted};
 use crate::config::{Database, RouterSettings};
-use crate::format::router_json::State;
+use crate::format::router::State;
 
 /// The maximum number of names that a message lists.
 const MAX_LISTED_NAMES: usize = 5;

@@ -9,7 +9,7 @@ use ha_engine::endpoint::ConnUrl;
 use ha_engine::ports::MISSING_WAL;
 use tokio::time::Instant;
 
-use crate::format::router_json::{Reads, server_name};
+use crate::format::router::{Reads, server_name};
 
 /// How long a new router keeps the pause of its predecessor while it learns the state of the cluster.
 const INHERITED_HOLD: Duration = Duration::from_secs(2);
@@ -67,7 +67,7 @@ pub(super) enum AgentStatus {
     NoReport,
     /// The agent has stopped responding.
     Unresponsive,
-    /// The agent's report: whether it runs a primary, whether its server can serve reads (older agents omit this), whether the server
+    /// The agent's report: whether it runs a primary, whether its server can serve reads (only if the router asks), whether the server
     /// hangs, and the hold that it requests.
     Report { serving: bool, readable: Option<bool>, hung: bool, hold: Option<Request> },
 }

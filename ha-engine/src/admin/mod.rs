@@ -4,7 +4,6 @@
 //! each engine runs that node's share. An engine without one starts and promotes nothing while an operation forbids that.
 
 mod backup;
-mod backup_tool;
 mod cutover;
 mod disk;
 mod local;
@@ -84,6 +83,9 @@ pub enum Refusal {
     /// The request conflicts with the state of the current operation.
     #[error("{0}")]
     Conflict(String),
+    /// Another operation is in progress.
+    #[error("{0}")]
+    Busy(String),
     /// The request for files has no valid token.
     #[error("no standby of a running upgrade has this token")]
     Denied,
@@ -103,8 +105,8 @@ impl From<anyhow::Error> for Refusal {
 pub struct Operator {
     engine: EngineHandle,
     disk: Arc<dyn Disk>,
-    backups: Arc<dyn backup_tool::Tool>,
-    /// The concrete type behind `disk`, which gives access to pgBackRest's repositories. `None` in the simulation.
+    backups: Arc<dyn repository::port::Tool>,
+    /// The concrete type behind `disk`, which creates a lost cluster from its backup. The simulation never loses a whole cluster.
     node: Option<Arc<Node>>,
     recovery: Mutex<Option<RecoveryState>>,
     readings: backup::Readings,
@@ -164,7 +166,7 @@ impl Operator {
         Ok(Self { node: Some(Arc::clone(&node)), ..Self::with_disk(node, engine, host) })
     }
 
-    fn with_disk<D: Disk + backup_tool::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+    fn with_disk<D: Disk + repository::port::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
         let backups = Arc::clone(&disk);
         change_gate(&engine.gate, |gate| copy_ledger_to_gate(&*disk, gate));
         let hold = runner::Hold::default();

@@ -242,7 +242,11 @@ impl State {
             repair.retry.reset();
             let missing = &mut self.missing_wal;
             (missing.reached, missing.segment) = (None, None);
-            missing.cloned_with = (*result == TaskResult::Clone(true)).then(|| std::mem::take(&mut missing.cloning_with));
+            missing.cloned_with = match result {
+                TaskResult::Clone(true) => Some(std::mem::take(&mut missing.cloning_with)),
+                TaskResult::Rewind(RewindOutcome::Done) => Some(Vec::new()),
+                _ => None,
+            };
             self.forget_former_data();
         }
     }

@@ -96,8 +96,10 @@ pub(crate) fn wal_status(state: &State, server: Option<&ServerObservation>) -> W
     let is_primary = server.is_some_and(|server| matches!(server.monitor, Monitor::Primary(_)) && server.role == Role::Primary);
     let (archive, positions) = (&state.archive, state.last_locked_view().and_then(|view| view.status.slots.as_ref()));
     let is_relevant = |name: &String| is_primary || positions.and_then(|positions| positions.get(name)).is_some_and(|lsn| !lsn.is_zero());
+    let is_archiving_off = server.is_some_and(|server| archive.off_for == Some(server.postmaster));
     WalStatus {
         is_primary,
+        has_taken_over_archive: is_primary && (is_archiving_off || archive.pending == Some((true, 0))),
         archive_gap: archive.progress.as_ref().filter(|_| is_primary).and_then(|progress| progress.gap.clone()),
         archive_pending: archive.pending.filter(|_| is_primary).map_or(0, |(_, pending)| pending),
         archive_failing: is_primary && archive.has_failed,

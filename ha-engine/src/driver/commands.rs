@@ -8,6 +8,7 @@ use dcs_core::model::{ClusterView, DynamicConfig, Role, ServerState};
 use serde_json::{Map, Value};
 use tokio::task::JoinHandle;
 
+use super::handle::ReinitializeRefusal;
 use super::handle::reload::ReloadError;
 use super::handle::{Command, RestartAnswer};
 use super::{Engine, Next, operation};
@@ -120,31 +121,31 @@ impl Engine {
     }
 
     /// Starts a reinitialization. Returns the reason if it is refused.
-    async fn reinitialize(&mut self, force: bool, from_leader: bool) -> Option<String> {
+    async fn reinitialize(&mut self, force: bool, from_leader: bool) -> Option<ReinitializeRefusal> {
         let view = match self.load(Deadline::after(self.settings.global.retry_timeout)).await {
             Ok(view) => view,
             Err(error) => {
                 self.store_failed(&error);
-                return Some("the store is not available, can not reinitialize".to_owned());
+                return Some(ReinitializeRefusal::Other("the store is not available, can not reinitialize".to_owned()));
             }
         };
         if view.is_unlocked() {
-            return Some("Cluster has no leader, can not reinitialize".to_owned());
+            return Some(ReinitializeRefusal::NoLeader);
         }
         if view.leader_name() == Some(&self.me) {
-            return Some("I am the leader, can not reinitialize".to_owned());
+            return Some(ReinitializeRefusal::IsLeader);
         }
         if self.operation.suspended {
             return self.reinitialize_suspended();
         }
         if let Ok(Membership::VolumeMissing(reason)) = self.short_write().bound("the member file", self.source.membership()).await {
-            return Some(reason);
+            return Some(ReinitializeRefusal::Other(reason));
         }
         if force {
             self.cancel_task().await;
         }
         if let Some(job) = &self.tasks.job {
-            return Some(format!("{} already in progress", job.name()));
+            return Some(ReinitializeRefusal::Busy(job.name().to_owned()));
         }
         let methods = &self.settings.postgresql.create_replica_methods;
         let source = reinitialize_source(&view, &self.me, self.source.site().as_deref(), from_leader, methods, fastrand::usize(..));

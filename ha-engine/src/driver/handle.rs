@@ -140,6 +140,23 @@ pub enum RestartAnswer {
     Failed,
 }
 
+/// The reason why a node is not reinitialized. The texts are Patroni's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReinitializeRefusal {
+    /// There is no leader to copy.
+    #[error("Cluster has no leader, can not reinitialize")]
+    NoLeader,
+    /// This node is the leader.
+    #[error("I am the leader, can not reinitialize")]
+    IsLeader,
+    /// This task is running.
+    #[error("{0} already in progress")]
+    Busy(String),
+    /// Another reason, with its remedy.
+    #[error("{0}")]
+    Other(String),
+}
+
 /// A request to the engine.
 #[derive(Debug)]
 pub enum Command {
@@ -167,7 +184,7 @@ pub enum Command {
         /// Copy the leader with `pg_basebackup`.
         from_leader: bool,
         /// `None` if it was started, otherwise the reason for the refusal.
-        reply: oneshot::Sender<Option<String>>,
+        reply: oneshot::Sender<Option<ReinitializeRefusal>>,
     },
     /// Add a journal record, for example for a request that the host has refused.
     Note(Record),
@@ -507,7 +524,7 @@ impl EngineHandle {
     /// # Errors
     ///
     /// The engine has exited.
-    pub async fn reinitialize(&self, force: bool, from_leader: bool) -> Result<Option<String>, EngineGone> {
+    pub async fn reinitialize(&self, force: bool, from_leader: bool) -> Result<Option<ReinitializeRefusal>, EngineGone> {
         let (reply, response) = oneshot::channel();
         self.send(Command::Reinitialize { force, from_leader, reply }).await?;
         response.await.map_err(|_| EngineGone)

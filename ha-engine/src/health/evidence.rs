@@ -24,16 +24,16 @@ enum Storage {
     Stalled,
 }
 
-/// How long a probe has failed to complete.
+/// How long a probe has failed to complete. It adds up rounds, because time in which the agent or the storage stood still is no evidence.
 #[derive(Clone, Copy, Debug, Default)]
-struct Stall {
+struct Delay {
     /// The time since the probe first failed to complete, or `None` if it completed in the last round.
     waiting: Option<Duration>,
     /// The part of that time since the last sign of progress.
     stuck: Duration,
 }
 
-impl Stall {
+impl Delay {
     fn after(self, waits: bool, progress: bool, elapsed: Duration) -> Self {
         match (waits, self.waiting) {
             (false, _) => Self::default(),
@@ -71,15 +71,15 @@ struct Server {
     had_session: bool,
     /// See [`Health::rejected`]. `None` if the last completed query succeeded.
     rejected: Option<Duration>,
-    query: Stall,
-    connection: Stall,
-    login: Stall,
-    storage: Stall,
-    wal: Stall,
+    query: Delay,
+    connection: Delay,
+    login: Delay,
+    storage: Delay,
+    wal: Delay,
     /// The stall of recovery, checkpoints and shutdown.
-    work: Stall,
+    work: Delay,
     /// Like `work`, but counted only while a server process is blocked.
-    blocked_work: Stall,
+    blocked_work: Delay,
 }
 
 /// The accumulated results of all probes so far.
@@ -189,7 +189,7 @@ impl Server {
         self.blocked_work = self.blocked_work.after_with_storage(storage, !is_new_phase, has_progressed || probes.unblocked, elapsed);
         // A shutdown that follows a hang gets a new `hang_timeout` only by making progress.
         if (last.stage, probes.stage) == (Stage::Ready, Stage::Stopping) && probes.work == last.work && !hung_for.is_zero() {
-            self.work = Stall { waiting: Some(hung_for), stuck: hung_for };
+            self.work = Delay { waiting: Some(hung_for), stuck: hung_for };
             self.blocked_work = self.work;
         }
         self.position = probes.position.or(self.position);
@@ -212,8 +212,8 @@ impl Server {
     }
 
     fn findings(&self, policy: &HealthPolicy) -> Vec<(Level, String)> {
-        let hangs = |stall: Stall| policy.detects_hangs && stall.stuck >= policy.hang_timeout;
-        let stalled = |stall: Stall, slow: &str, hung: &str| {
+        let hangs = |stall: Delay| policy.detects_hangs && stall.stuck >= policy.hang_timeout;
+        let stalled = |stall: Delay, slow: &str, hung: &str| {
             stall.is_slow().then(|| (failed_if(hangs(stall)), if hangs(stall) { hung } else { slow }.to_owned()))
         };
         let error = |probe: &Probe, level: Level, what: &str| match probe {

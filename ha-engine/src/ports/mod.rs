@@ -27,8 +27,8 @@ pub use crate::types::page_format::PageFormat;
 pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rebuild, RebuildKind, Rejection, Service};
 pub use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, ProbeRound,
-    PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ServerStatus, ShutdownPosition, SlotState, StartOutcome,
-    StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, TimelineCollision, WalSender, WalToKeep,
+    PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SenderProgress, ServerStatus, ShutdownPosition, SlotState,
+    StartOutcome, StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, TimelineCollision, WalSender, WalToKeep,
 };
 pub use crate::types::severity::Severity;
 pub use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork, SlotDrop, SlotPlan};

@@ -6,7 +6,6 @@ use super::server::WalSender;
 
 /// The WAL that a running server has not sent or archived yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Backlog {
     /// The end of the WAL that can be sent.
     pub flushed: Lsn,
@@ -20,7 +19,6 @@ pub struct Backlog {
 
 /// The remaining work of a shutdown in progress, apart from the checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ShutdownWork {
     /// Whether the shutdown checkpoint is written.
     pub is_checkpointed: bool,

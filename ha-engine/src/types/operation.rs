@@ -368,6 +368,14 @@ pub(crate) struct Cutover {
 }
 
 impl Cutover {
+    /// Whether data of the system `system_id` is this cutover's. `None` after a restore, where only [the timeline](Self::is_continued_by)
+    /// distinguishes the new data from the former.
+    pub(crate) fn has_installed(&self, system_id: &str) -> Option<bool> {
+        let is_new_system = system_id == self.data.system_id;
+        let is_ambiguous = is_new_system && system_id == self.former_system_id;
+        (!is_ambiguous).then_some(is_new_system)
+    }
+
     /// Whether data of the restored system is on the restore's timeline or a later one. `switch_points` is the history of `timeline`.
     pub(crate) fn is_continued_by(&self, timeline: u32, switch_points: Option<&[u64]>) -> bool {
         // A promotion that never reached the archive may have used the same timeline ID.

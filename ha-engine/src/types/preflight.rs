@@ -71,7 +71,6 @@ pub enum Fault {
 
 /// A configured value that the server does not accept. The last working value stays in effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rejection {
     /// A parameter, `pg_hba`, `pg_ident` or `custom_conf`.
     pub setting: String,

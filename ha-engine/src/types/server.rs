@@ -99,7 +99,6 @@ pub enum StopHook {
 
 /// A WAL sender, as it was before a shutdown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WalSender {
     /// The process ID.
     pub pid: i32,
@@ -112,29 +111,30 @@ pub struct WalSender {
     /// Whether the sender streams logically decoded changes.
     pub is_logical: bool,
     /// Whether the sender still had WAL to send.
-    pub(crate) has_backlog: bool,
+    pub has_backlog: bool,
     /// Whether the slot is dropped when the connection ends.
-    pub(crate) is_temporary: bool,
+    pub is_temporary: bool,
     /// Whether the slot has `failover` set (PostgreSQL 17 and later).
-    pub(crate) is_failover: bool,
-    pub(crate) sent: Lsn,
+    pub is_failover: bool,
+    /// The end of the WAL that has been sent.
+    pub sent: Lsn,
     /// The position that the receiver has confirmed as durable.
-    pub(crate) confirmed: Lsn,
+    pub confirmed: Lsn,
     /// A value that changes with each reply from the receiver.
-    pub(crate) last_reply: Option<String>,
+    pub last_reply: Option<String>,
     /// `wal_sender_timeout`, unless that is off.
-    pub(crate) timeout: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// The sender's progress, which is known only during a shutdown.
-    pub(crate) progress: SenderProgress,
+    pub progress: SenderProgress,
 }
 
 /// Values that change while a WAL sender sends WAL or decoded changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SenderProgress {
+pub struct SenderProgress {
     /// The newest WAL segment that the sender was seen to read.
-    pub(crate) segment: Option<String>,
+    pub segment: Option<String>,
     /// The rounded amount of data that is queued on the TCP connection and that the receiver has not read.
-    pub(crate) queued: u64,
+    pub queued: u64,
 }
 
 impl WalSender {
@@ -351,7 +351,6 @@ pub struct SlotState {
 
 /// A streaming WAL sender, with the details that distinguish a member from another receiver that uses its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReplicationConnection {
     /// The WAL sender's process ID.
     pub pid: i32,

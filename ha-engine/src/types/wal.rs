@@ -22,7 +22,6 @@ pub(crate) fn is_segment(name: &str) -> bool {
 
 /// The progress of archiving the cluster's WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ArchiveProgress {
     /// The start of the oldest segment that the archive may lack.
     pub next: Lsn,
@@ -52,7 +51,6 @@ pub struct ArchiveWork {
 
 /// The result of [`ArchiveWork`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ArchiveReport {
     /// The new progress, on a primary.
     pub progress: Option<ArchiveProgress>,
@@ -64,7 +62,6 @@ pub struct ArchiveReport {
 
 /// A WAL file that a standby needs next and cannot get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MissingSegment {
     /// The file's name.
     pub name: String,
@@ -129,6 +126,8 @@ pub struct WalStatus {
     pub archive_gap: Option<Range<Lsn>>,
     /// On a primary: the number of files from before its promotion that are not archived yet.
     pub archive_pending: usize,
+    /// Whether this primary is known to have no such files. A new primary has yet to count them.
+    pub(crate) has_taken_over_archive: bool,
     /// Whether an attempt to archive the pending files has failed.
     pub archive_failing: bool,
     /// On a standby: the segment that it needs next, which neither its upstream nor the archive has.

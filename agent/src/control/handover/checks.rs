@@ -5,7 +5,7 @@ use ha_engine::settings::SyncMode;
 
 use super::Kind;
 use crate::control::error::{Error, ErrorKind};
-use crate::format::status_json::config_of;
+use crate::format::status::config_of;
 
 pub(crate) struct Checks<'a> {
     pub(crate) cluster: &'a str,

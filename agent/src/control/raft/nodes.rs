@@ -47,7 +47,7 @@ impl RaftNodes {
 
     /// Sets the timeout per node.
     #[must_use]
-    pub(crate) fn with_patience(self, node_timeout: Duration) -> Self {
+    pub(crate) fn with_timeout(self, node_timeout: Duration) -> Self {
         Self { node_timeout, ..self }
     }
 

@@ -9,10 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::model::{ClusterView, History, Member, Role, ServerState};
 use ha_engine::admin::FORMER_DATA;
-use serde_json::Value;
 
 use crate::control::error::{Error, ErrorKind};
-use crate::format::status_json::{Status, config_of};
+use crate::format::status::{Status, config_of};
 use crate::format::stop_record::StopRecord;
 
 /// The task of an agent that is stopping its server on request.
@@ -23,7 +22,7 @@ const STOP_TASK: &str = "stop";
 pub(super) struct Observed {
     pub(super) view: ClusterView,
     /// The status of each member whose agent has responded.
-    pub(super) statuses: BTreeMap<String, Value>,
+    pub(super) statuses: BTreeMap<String, Status>,
     /// The upgrade or restore in progress.
     pub(super) operation: Option<String>,
 }
@@ -38,8 +37,8 @@ impl Observed {
         StopRecord::read(self.view.config.as_ref()?.data.as_ref()?)
     }
 
-    fn status(&self, name: &str) -> Result<Status<'_>, String> {
-        self.statuses.get(name).map(Status).ok_or_else(|| format!("the agent of {name} does not respond"))
+    fn status(&self, name: &str) -> Result<&Status, String> {
+        self.statuses.get(name).ok_or_else(|| format!("the agent of {name} does not respond"))
     }
 
     fn is_standby_cluster(&self) -> bool {
@@ -55,7 +54,7 @@ impl Observed {
     pub(super) fn running_leader(&self) -> Option<&String> {
         let (name, status) = self.statuses.get_key_value(self.view.leader_name()?.as_str())?;
         let expected = if self.is_standby_cluster() { Role::StandbyLeader } else { Role::Primary };
-        (Status(status).is_running() && role(Status(status)) == Some(expected)).then_some(name)
+        (status.is_running() && status.role() == Some(expected)).then_some(name)
     }
 
     /// Returns the record for a new or resumed stop, or the reason why the cluster may not stop.
@@ -86,7 +85,7 @@ impl Observed {
     fn record_of(&self, leader: &str, earlier: Option<StopRecord>) -> StopRecord {
         let was_paused = earlier.as_ref().map_or_else(|| config_of(&self.view).pause, |earlier| earlier.was_paused);
         let mut standbys = earlier.map(|earlier| earlier.standbys).unwrap_or_default();
-        standbys.extend(self.statuses.iter().filter(|(_, status)| !is_down(Status(status))).map(|(name, _)| name.clone()));
+        standbys.extend(self.statuses.iter().filter(|(_, status)| !is_down(status)).map(|(name, _)| name.clone()));
         standbys.remove(leader);
         let timeline = self.status(leader).ok().and_then(Status::timeline).filter(|_| !self.is_standby_cluster());
         StopRecord { leader: leader.to_owned(), timeline, standbys, was_paused }
@@ -99,7 +98,7 @@ impl Observed {
             return Err(Error::new(ErrorKind::NotLeader, problem));
         }
         for (name, status) in self.statuses.iter().filter(|(name, _)| *name != leader) {
-            if has_primary_data(Status(status)) && !is_down(Status(status)) {
+            if has_primary_data(status) && !is_down(status) {
                 let problem = format!("{name} runs as a primary, but {leader} was the leader; `quoratectl resume` elects one of them");
                 return Err(Error::new(ErrorKind::Conflict, problem));
             }
@@ -130,14 +129,14 @@ impl Observed {
     fn newer_history(&self, record: &StopRecord) -> Option<String> {
         let recorded = record.timeline?;
         let published = self.view.history.as_ref().and_then(History::cluster_timeline);
-        if published.is_some_and(|timeline| u64::from(timeline.0) > recorded) {
+        if published.is_some_and(|timeline| timeline.0 > recorded) {
             return Some(format!("a promotion has ended timeline {recorded} of {}", record.leader));
         }
         for (name, status) in &self.statuses {
-            if Status(status).timeline() > Some(recorded) {
+            if status.timeline() > Some(recorded) {
                 return Some(format!("{name} is on a newer timeline than {} was", record.leader));
             }
-            if record.standbys.contains(name) && has_primary_data(Status(status)) {
+            if record.standbys.contains(name) && has_primary_data(status) {
                 return Some(format!("{name} is no longer a standby"));
             }
         }
@@ -147,8 +146,9 @@ impl Observed {
     /// Returns evidence, if any, that `leader` no longer has the data with which it stopped.
     fn replaced_data(&self, leader: &str) -> Option<String> {
         let status = self.status(leader).ok()?;
-        let is_foreign = self.view.system_id().zip(status.system_id()).is_some_and(|(cluster, own)| cluster.as_str() != own);
-        if is_foreign || role(status) == Some(Role::Uninitialized) {
+        let is_foreign =
+            self.view.system_id().zip(status.database_system_identifier.as_deref()).is_some_and(|(cluster, own)| cluster.as_str() != own);
+        if is_foreign || status.role() == Some(Role::Uninitialized) {
             return Some(format!("{leader} does not have the cluster's data"));
         }
         match (has_primary_data(status), self.is_standby_cluster()) {
@@ -182,7 +182,7 @@ impl Observed {
     /// Returns the recorded standbys that are down and still have a standby's data. A restart would start other data as a second primary.
     pub(super) fn standbys_to_start(&self, record: &StopRecord) -> Vec<&Member> {
         let is_standby =
-            |name: &&String| self.status(name).is_ok_and(|status| matches!(role(status), Some(Role::Replica | Role::StandbyLeader)));
+            |name: &&String| self.status(name).is_ok_and(|status| matches!(status.role(), Some(Role::Replica | Role::StandbyLeader)));
         record.standbys.iter().filter(is_standby).filter_map(|name| self.member_if_down(name)).collect()
     }
 
@@ -206,7 +206,7 @@ impl Observed {
     }
 
     pub(super) fn responding_have_mode(&self, is_paused: bool) -> Result<(), String> {
-        match self.statuses.iter().find(|(_, status)| Status(status).flag("pause") != is_paused) {
+        match self.statuses.iter().find(|(_, status)| status.pause != is_paused) {
             Some((name, _)) => Err(format!("{name} has not {} maintenance mode", if is_paused { "entered" } else { "left" })),
             None => Ok(()),
         }
@@ -244,14 +244,10 @@ fn pending_switchover() -> Error {
     Error::new(ErrorKind::Busy, "a switchover or failover is pending; wait for it, or cancel a scheduled one with `quoratectl flush`")
 }
 
-fn role(status: Status<'_>) -> Option<Role> {
-    status.0["role"].as_str()?.parse().ok()
+fn has_primary_data(status: &Status) -> bool {
+    matches!(status.role(), Some(Role::Primary | Role::Promoted | Role::Demoted))
 }
 
-fn has_primary_data(status: Status<'_>) -> bool {
-    matches!(role(status), Some(Role::Primary | Role::Promoted | Role::Demoted))
-}
-
-fn is_down(status: Status<'_>) -> bool {
+fn is_down(status: &Status) -> bool {
     matches!(status.state().parse(), Ok(ServerState::Stopped | ServerState::Crashed)) || status.has_failed_to_start()
 }

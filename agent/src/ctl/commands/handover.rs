@@ -10,9 +10,9 @@ use crate::ctl::context::Context;
 use crate::ctl::groups::Part;
 use crate::ctl::most_wal::Comparison;
 use crate::ctl::options::{OptionalCluster, Target};
-use crate::ctl::render::summary;
 use crate::ctl::zones;
 use crate::format::python;
+use crate::format::status::config_of;
 
 /// The text in an agent's response that marks a takeover by a member other than the candidate.
 const INSTEAD_OF: &str = "\" instead of \"";
@@ -114,7 +114,7 @@ async fn run(
     };
 
     let checks = Checks { cluster: &cluster.name, view: &view, kind: kind.control_kind(), site: site.as_deref() };
-    let dialog = Dialog { checks, modes: summary::modes(&view), kind: &kind, force };
+    let dialog = Dialog { checks, modes: config_of(&view), kind: &kind, force };
     let leader = dialog.leader(context).await?;
     let candidate = dialog.candidate(context, candidate).await?;
     let at = dialog.time(context).await?;

@@ -11,7 +11,6 @@ use crate::ctl::context::Context;
 use crate::ctl::options::Target;
 use crate::ctl::time::LocalTime;
 use crate::ctl::zones;
-use crate::format::status_json::Status;
 
 #[derive(Debug, clap::Args)]
 struct Common {
@@ -162,7 +161,7 @@ async fn already_upgraded(cluster: &Client, request: &OperationRequest) -> Resul
     let (OperationRequest::Upgrade { to, .. }, Some(leader), false) = (request, view.leader_member(), is_resumable) else {
         return Ok(None);
     };
-    let version = cluster.status(leader).await.ok().and_then(|status| Status(&status).server_version());
+    let version = cluster.status(leader).await.ok().and_then(|status| status.server_version);
     if version.is_none_or(|version| version / 10_000 != u64::from(*to)) {
         return Ok(None);
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::format::status::Status;
 use dcs_core::model::Member;
-use serde_json::Value;
 use tokio::time::sleep;
 
 use super::MemberFailures;
@@ -53,7 +53,7 @@ pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let mut started = Vec::new();
     for member in chosen {
         // Record the status first, because the old server can keep running for a while after the request.
-        let before = if options.wait { cluster.status(&member).await.unwrap_or_default() } else { Value::Null };
+        let before = if options.wait { cluster.status(&member).await.unwrap_or_default() } else { Status::default() };
         if request(context, &cluster, &member, &options, &mut failures).await? {
             started.push(AwaitedServer::new(member, &before));
         }

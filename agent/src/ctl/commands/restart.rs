@@ -11,9 +11,9 @@ use crate::control::{Error, Restart};
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::options::{RequiredCluster, Role};
-use crate::ctl::render::summary;
 use crate::ctl::time::Spaced;
 use crate::ctl::zones;
+use crate::format::status::config_of;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -74,7 +74,7 @@ pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), F
     }
     confirm(context, &options, &chosen, at).await?;
     let older_than = older_than(context, &options).await?;
-    if at.is_some() && summary::modes(&groups.first()).pause {
+    if at.is_some() && config_of(&groups.first()).pause {
         return Err(Failure::error("Can't schedule restart in the paused state"));
     }
 

@@ -2,14 +2,14 @@
 
 use dcs_core::model::Member;
 use ha_engine::decide::COMPATIBLE_VERSION;
-use serde_json::Value;
 
 use crate::console::failure::Failure;
 use crate::control::Client;
 use crate::ctl::context::Context;
 use crate::ctl::members;
 use crate::ctl::options::{Group, Role, Target};
-use crate::format::python;
+use crate::format::lenient;
+use crate::format::status::Status;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -61,9 +61,9 @@ pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), F
 
 async fn versions(cluster: &Client, member: &Member) -> Result<String, String> {
     let response = cluster.published_status(member).await.map_err(|error| error.message)?;
-    let status: Value = serde_json::from_str(&response.text).map_err(|error| format!("its response is not JSON ({error})"))?;
-    let agent = python::text(status.pointer("/patroni/version").unwrap_or(&Value::Null));
-    let server = status.get("server_version").and_then(Value::as_u64).filter(|version| *version > 0);
+    let status: Status = lenient::parse(&response.text).ok_or("its response is not a JSON object")?;
+    let agent = status.patroni_version().unwrap_or("None");
+    let server = status.server_version.filter(|version| *version > 0);
     Ok(match server {
         Some(version) => format!("Patroni {agent} PostgreSQL {}", server_version(version)),
         None => format!("Patroni {agent}"),

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member};
+use ha_engine::health::Level;
 use ha_engine::settings::values;
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::config::yaml;
 use crate::console::failure::Failure;
@@ -18,6 +19,7 @@ use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
 use crate::ctl::time::LocalTime;
 use crate::ctl::zones;
+use crate::format::journal::{Candidate, Entry, Journal};
 use crate::format::python;
 
 /// The number of entries shown without `--since` or `--limit`.
@@ -43,10 +45,14 @@ pub(crate) struct Options {
 }
 
 /// An entry of a member's journal.
+#[derive(serde::Serialize)]
 struct MemberEntry {
+    #[serde(skip)]
     time: Timestamp,
+    #[serde(flatten)]
+    entry: Entry,
+    #[serde(rename = "reported_by")]
     member: String,
-    entry: Map<String, Value>,
 }
 
 /// Prints the entries.
@@ -78,13 +84,13 @@ pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let (mut responded, mut health_lines) = (0, String::new());
     for (member, response) in selected.iter().zip(responses) {
         if view.leader_name() == Some(&member.name) {
-            needs_new_leader = !response.as_ref().is_ok_and(|journal| journal["health"]["status"] != "failed");
+            needs_new_leader = !response.as_ref().is_ok_and(|journal| journal.health.level() != Some(Level::Failed));
         }
         match response {
             Ok(journal) => {
                 responded += 1;
                 health_lines.extend(health_line(member, &journal));
-                entries.extend(journal["entries"].as_array().into_iter().flatten().filter_map(|entry| parse_entry(member, entry)));
+                entries.extend(journal.entries.into_iter().filter_map(|entry| parse_entry(member, entry)));
             }
             Err(reason) => tracing::warn!("cannot get the journal of {}: {reason}", member.name),
         }
@@ -102,8 +108,8 @@ pub(super) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let entries = entries.split_off(older);
     let text = match format {
         Format::Pretty | Format::Topology => pretty(&entries, older, &context.time) + &health_lines,
-        Format::Json => format!("{}\n", python::json(&data(&entries))),
-        Format::Yaml => format!("{}\n", yaml::block(&data(&entries))),
+        Format::Json => format!("{}\n", python::json(&json!(entries))),
+        Format::Yaml => format!("{}\n", yaml::block(&json!(entries))),
         Format::Tsv => table(&entries, &context.time).render(Format::Tsv, EmptyValues::Kept),
     };
     context.console.write(&text)
@@ -136,20 +142,13 @@ async fn find_cluster(context: &Context, target: &Target, scope: &str) -> Result
 }
 
 /// Returns a line with the member's current health, or `None` if it is healthy.
-fn health_line(member: &Member, journal: &Value) -> Option<String> {
-    let status = journal["health"]["status"].as_str().filter(|status| *status != "healthy")?;
-    let evidence: Vec<&str> = journal["health"]["evidence"].as_array()?.iter().filter_map(Value::as_str).collect();
-    Some(format!("Health of {} now: {status} ({})\n", member.name, evidence.join("; ")))
+fn health_line(member: &Member, journal: &Journal) -> Option<String> {
+    let (status, evidence) = journal.health.problem()?;
+    Some(format!("Health of {} now: {status} ({evidence})\n", member.name))
 }
 
-fn parse_entry(member: &Member, entry: &Value) -> Option<MemberEntry> {
-    let entry = entry.as_object()?.clone();
-    let time = text(&entry, "time").parse().ok()?;
-    Some(MemberEntry { time, member: member.name.to_string(), entry })
-}
-
-fn text<'a>(entry: &'a Map<String, Value>, key: &str) -> &'a str {
-    entry.get(key).and_then(Value::as_str).unwrap_or_default()
+fn parse_entry(member: &Member, entry: Entry) -> Option<MemberEntry> {
+    Some(MemberEntry { time: entry.time.parse().ok()?, member: member.name.to_string(), entry })
 }
 
 impl MemberEntry {
@@ -158,19 +157,17 @@ impl MemberEntry {
     }
 
     fn facts(&self) -> String {
-        let facts = self.entry.get("facts").and_then(Value::as_object).into_iter().flatten();
-        facts.map(|(name, value)| format!("{name}={}", python::text(value))).collect::<Vec<_>>().join(", ")
+        self.entry.facts.iter().map(|(name, value)| format!("{name}={}", python::text(value))).collect::<Vec<_>>().join(", ")
     }
 
     fn candidates(&self) -> Vec<String> {
-        let candidates = self.entry.get("candidates").and_then(Value::as_array).into_iter().flatten();
-        candidates.filter_map(Value::as_object).map(candidate).collect()
+        self.entry.candidates.iter().map(candidate).collect()
     }
 
     /// Formats the repeat count, or returns an empty string if the entry occurred once.
     fn repeated(&self, time: &LocalTime) -> String {
-        let count = self.entry.get("count").and_then(Value::as_u64).unwrap_or(1);
-        let last = text(&self.entry, "last_time").parse().ok();
+        let count = self.entry.count;
+        let last = self.entry.last_time.parse().ok();
         match last.filter(|_| count > 1) {
             Some(last) => format!(" ({count} times, the last at {})", time.millis(last)),
             None => String::new(),
@@ -178,12 +175,12 @@ impl MemberEntry {
     }
 }
 
-fn candidate(candidate: &Map<String, Value>) -> String {
-    let position = candidate.get("position").map(|position| format!("at {}", python::text(position)));
-    let timeline = candidate.get("timeline").map(|timeline| format!("timeline {}", python::text(timeline)));
+fn candidate(candidate: &Candidate) -> String {
+    let position = candidate.position.as_ref().map(|position| format!("at {position}"));
+    let timeline = candidate.timeline.map(|timeline| format!("timeline {timeline}"));
     let details: Vec<String> = position.into_iter().chain(timeline).collect();
     let details = if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) };
-    format!("{}: {}{details}", text(candidate, "member"), text(candidate, "reason"))
+    format!("{}: {}{details}", candidate.member, candidate.reason)
 }
 
 fn pretty(entries: &[MemberEntry], older: usize, time: &LocalTime) -> String {
@@ -195,21 +192,12 @@ fn pretty(entries: &[MemberEntry], older: usize, time: &LocalTime) -> String {
     for item in entries {
         let prefix = format!("{}  {:width$}  ", item.local_time(time), item.member);
         let indent = " ".repeat(prefix.chars().count());
-        lines.push(format!("{prefix}{}{}", text(&item.entry, "what"), item.repeated(time)));
+        lines.push(format!("{prefix}{}{}", item.entry.what, item.repeated(time)));
         lines.extend(item.candidates().into_iter().map(|candidate| format!("{indent}- {candidate}")));
         let facts = Some(item.facts()).filter(|facts| !facts.is_empty()).map_or_else(String::new, |facts| format!(": {facts}"));
-        lines.push(format!("{indent}{}{facts}", text(&item.entry, "rule")));
+        lines.push(format!("{indent}{}{facts}", item.entry.rule));
     }
     lines.iter().map(|line| format!("{line}\n")).collect()
-}
-
-fn data(entries: &[MemberEntry]) -> Value {
-    let with_member = |item: &MemberEntry| {
-        let mut entry = item.entry.clone();
-        entry.insert("reported_by".to_owned(), item.member.clone().into());
-        Value::Object(entry)
-    };
-    Value::Array(entries.iter().map(with_member).collect())
 }
 
 fn table(entries: &[MemberEntry], time: &LocalTime) -> Listing {
@@ -218,10 +206,10 @@ fn table(entries: &[MemberEntry], time: &LocalTime) -> Listing {
         vec![
             json!(item.local_time(time)),
             json!(item.member),
-            json!(text(&item.entry, "rule")),
-            json!(text(&item.entry, "outcome")),
-            item.entry.get("count").cloned().unwrap_or_default(),
-            json!(text(&item.entry, "what").replace(['\t', '\n'], " ")),
+            json!(item.entry.rule),
+            json!(item.entry.outcome),
+            json!(item.entry.count),
+            json!(item.entry.what.replace(['\t', '\n'], " ")),
             json!(item.candidates().join("; ").replace(['\t', '\n'], " ")),
             json!(item.facts().replace(['\t', '\n'], " ")),
         ]

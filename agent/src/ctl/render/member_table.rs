@@ -5,14 +5,17 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use super::output::{EmptyValues, Format, Listing};
-use super::summary::{Change, MemberSummary, Place, Summary};
 use super::table::Align;
 use super::topology;
 use crate::config::yaml;
 use crate::ctl::groups::{Groups, Part};
+use crate::format::cluster::OrUnknown::{Known, Unknown};
+use crate::format::cluster::{Cluster, ListedMember, Modes, OrUnknown, ScheduledSwitchover};
+use crate::format::python;
+use crate::format::status::Change;
 
 /// PostgreSQL's default port, which the table normally omits.
-const DEFAULT_PORT: u64 = 5432;
+const DEFAULT_PORT: u16 = 5432;
 /// The maximum length of a pending parameter change in a drawn table. A longer one is shown without its values.
 const MAX_CHANGE_LENGTH: usize = 50;
 
@@ -74,12 +77,14 @@ impl Field {
     }
 
     /// Whether `member` has a value for this column. Always true for a column that is not optional.
-    fn is_set_for(self, member: &MemberSummary) -> bool {
+    fn is_set_for(self, member: &ListedMember) -> bool {
+        let has_entries = |map: &Option<Map<String, Value>>| map.as_ref().is_some_and(|map| !map.is_empty());
+        let published = &member.published;
         match self {
-            Self::PendingRestart => member.pending_restart,
-            Self::PendingRestartReason => !member.changes.is_empty(),
-            Self::ScheduledRestart => !member.scheduled_restart.is_empty(),
-            Self::Tags => !member.tags.is_empty(),
+            Self::PendingRestart => published.pending_restart == Some(true),
+            Self::PendingRestartReason => !published.pending_restart_reason.is_empty(),
+            Self::ScheduledRestart => has_entries(&published.scheduled_restart),
+            Self::Tags => has_entries(&published.tags),
             _ => true,
         }
     }
@@ -87,14 +92,13 @@ impl Field {
 
 /// Renders the member table of one cluster, including its footer.
 pub(crate) fn render(groups: &Groups, shown: Shown<'_>) -> String {
-    let site = shown.site;
-    let site_of = |group: u32, member: &MemberSummary| groups.views.get(&group)?.member(&member.name.as_str().into())?.record.site();
-    let mut summaries: Vec<(u32, Summary)> = groups.views.iter().map(|(group, view)| (*group, Summary::of(view))).collect();
-    for (group, summary) in &mut summaries {
-        summary.members.retain(|member| site.is_none() || site_of(*group, member) == site);
+    let mut summaries =
+        Vec::from_iter(groups.views.iter().map(|(group, view)| (*group, Cluster::of(view, Modes::of_view(view, Modes::default())))));
+    for (_, summary) in &mut summaries {
+        summary.members.retain(|member| shown.site.is_none() || member.published.site.as_deref() == shown.site);
     }
     let sites: BTreeSet<_> = groups.views.values().flat_map(|view| &view.members).map(|member| member.record.site()).collect();
-    let all_members: Vec<&MemberSummary> = summaries.iter().flat_map(|(_, summary)| &summary.members).collect();
+    let all_members: Vec<&ListedMember> = summaries.iter().flat_map(|(_, summary)| &summary.members).collect();
     let fields = fields(&all_members, groups.part, shown, sites.len() > 1);
     let with_port = needs_ports(&all_members);
     let mut rows = Vec::new();
@@ -104,10 +108,7 @@ pub(crate) fn render(groups: &Groups, shown: Shown<'_>) -> String {
             _ => summary.members.clone(),
         };
         for member in &members {
-            // The topology format prefixes the names of replicas, so find the original member to look up its site.
-            let original = summary.members.iter().filter(|it| member.name == it.name || member.name.ends_with(&format!("+ {}", it.name)));
-            let site = original.max_by_key(|it| it.name.len()).and_then(|original| site_of(*group, original));
-            rows.push(fields.iter().map(|field| cell(*field, (*group, site), member, shown, with_port)).collect());
+            rows.push(fields.iter().map(|field| cell(*field, *group, member, shown, with_port)).collect());
         }
     }
     let listing = Listing {
@@ -118,7 +119,7 @@ pub(crate) fn render(groups: &Groups, shown: Shown<'_>) -> String {
     let mut text = listing.render(shown.format, EmptyValues::LeftOut);
     if shown.format.is_drawn() {
         for (group, summary) in &summaries {
-            let footer = footer(summary.paused, summary.switchover.as_ref());
+            let footer = footer(summary.pause, summary.scheduled_switchover.as_ref());
             if groups.part == Part::AllGroups && !footer.is_empty() {
                 text.push_str(&format!("Citus group: {group}\n"));
             }
@@ -128,7 +129,7 @@ pub(crate) fn render(groups: &Groups, shown: Shown<'_>) -> String {
     text
 }
 
-fn fields(all_members: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_differ: bool) -> Vec<Field> {
+fn fields(all_members: &[&ListedMember], part: Part, shown: Shown<'_>, sites_differ: bool) -> Vec<Field> {
     use Field::*;
     let mut fields = Vec::new();
     if !shown.format.is_drawn() {
@@ -143,7 +144,7 @@ fn fields(all_members: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_di
     }
     fields.extend([Member, Host, Role, State, Timeline, ReceiveLsn, ReceiveLag, ReplayLsn, ReplayLag]);
     for field in [PendingRestart, PendingRestartReason, ScheduledRestart, Tags] {
-        let known_hosts = || all_members.iter().filter(|member| member.address.is_some());
+        let known_hosts = || all_members.iter().filter(|member| member.address().is_some());
         if shown.extended || known_hosts().any(|member| field.is_set_for(member)) {
             fields.push(field);
         }
@@ -152,36 +153,35 @@ fn fields(all_members: &[&MemberSummary], part: Part, shown: Shown<'_>, sites_di
 }
 
 /// Whether to show ports: a member has a non-default one, or two members share a host.
-fn needs_ports(all_members: &[&MemberSummary]) -> bool {
+fn needs_ports(all_members: &[&ListedMember]) -> bool {
     let mut hosts = BTreeSet::new();
-    let mut addresses = all_members.iter().filter_map(|member| member.address.as_ref());
-    addresses.any(|(host, port)| *port != DEFAULT_PORT || !hosts.insert(host))
+    let mut addresses = all_members.iter().filter_map(|member| member.address());
+    addresses.any(|(host, port)| port != DEFAULT_PORT || !hosts.insert(host))
 }
 
-fn cell(field: Field, (group, site): (u32, Option<&str>), member: &MemberSummary, shown: Shown<'_>, with_port: bool) -> Value {
-    let positions = Positions::of(member);
+fn cell(field: Field, group: u32, member: &ListedMember, shown: Shown<'_>, with_port: bool) -> Value {
+    let (positions, published) = (Positions::of(member), &member.published);
     match field {
         Field::Cluster => json!(shown.name),
-        Field::Site => json!(site.unwrap_or_default()),
+        Field::Site => json!(published.site.as_deref().unwrap_or_default()),
         Field::Group => json!(group),
         Field::Member => json!(member.name),
-        Field::Host => match &member.address {
+        Field::Host => match member.address() {
             Some((host, port)) if with_port => json!(format!("{host}:{port}")),
             Some((host, _)) => json!(host),
             None => json!(""),
         },
-        Field::Role => json!(role(&member.role)),
+        Field::Role => json!(role(member.role)),
         Field::State => json!(member.state),
-        Field::Timeline if member.timeline.is_null() => json!(""),
-        Field::Timeline => member.timeline.clone(),
+        Field::Timeline => published.timeline.map_or_else(|| json!(""), Value::from),
         Field::ReceiveLsn => positions.receive.0,
         Field::ReceiveLag => positions.receive.1,
         Field::ReplayLsn => positions.replay.0,
         Field::ReplayLag => positions.replay.1,
-        Field::PendingRestart => json!(if member.pending_restart { "*" } else { "" }),
+        Field::PendingRestart => json!(if field.is_set_for(member) { "*" } else { "" }),
         Field::PendingRestartReason => json!(changes(member, shown.format)),
-        Field::ScheduledRestart => json!(scheduled_restart(&member.scheduled_restart)),
-        Field::Tags => tags(&member.tags, shown.format),
+        Field::ScheduledRestart => json!(published.scheduled_restart.as_ref().map(scheduled_restart).unwrap_or_default()),
+        Field::Tags => published.tags.as_ref().map_or_else(|| json!(""), |all| tags(all, shown.format)),
     }
 }
 
@@ -192,18 +192,19 @@ struct Positions {
 }
 
 impl Positions {
-    fn of(member: &MemberSummary) -> Self {
+    fn of(member: &ListedMember) -> Self {
         let empty = || (json!(""), json!(""));
         let Some(known) = &member.positions else { return Self { receive: empty(), replay: empty() } };
-        let cells = |position: &Option<Place>| match position {
-            Some(position) => (json!(position.lsn), json!(megabytes(position.lag))),
-            None => (json!("unknown"), json!("")),
+        let cells = |lsn: &OrUnknown<String>, lag: &OrUnknown<u64>| match lag {
+            Known(lag) => (json!(lsn), json!(megabytes(*lag))),
+            Unknown => (json!(lsn), json!("")),
         };
-        // Members of old versions publish a single position: the received one while they stream, and otherwise the replayed one.
-        match (&known.receive, &known.replay, &known.plain) {
-            (None, None, plain @ Some(_)) if member.state == "streaming" => Self { receive: cells(plain), replay: cells(&None) },
-            (None, None, plain @ Some(_)) => Self { receive: cells(&None), replay: cells(plain) },
-            (receive, replay, _) => Self { receive: cells(receive), replay: cells(replay) },
+        let (receive, replay) = (cells(&known.receive_lsn, &known.receive_lag), cells(&known.replay_lsn, &known.replay_lag));
+        // Old versions of Patroni publish a single position: the received one while they stream, and otherwise the replayed one.
+        match (&known.receive_lsn, &known.replay_lsn) {
+            (Unknown, Unknown) if member.state == "streaming" => Self { receive: cells(&known.lsn, &known.lag), replay },
+            (Unknown, Unknown) => Self { receive, replay: cells(&known.lsn, &known.lag) },
+            _ => Self { receive, replay },
         }
     }
 }
@@ -219,13 +220,13 @@ fn megabytes(bytes: u64) -> u64 {
     }
 }
 
-fn changes(member: &MemberSummary, format: Format) -> String {
-    let line = |Change { name, old, new }: &Change| {
-        let text = format!("{name}: {old}->{new}");
+fn changes(member: &ListedMember, format: Format) -> String {
+    let line = |(name, change): (&String, &Change)| {
+        let text = format!("{name}: {}->{}", python::text(&change.old_value), python::text(&change.new_value));
         let too_long = format.is_drawn() && text.chars().count() > MAX_CHANGE_LENGTH;
         if too_long { format!("{name}: [hidden - too long]") } else { text }
     };
-    member.changes.iter().map(line).collect::<Vec<_>>().join("\n")
+    member.published.pending_restart_reason.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Formats a role for display: `sync_standby` becomes `Sync Standby`.
@@ -241,7 +242,7 @@ fn role(name: &str) -> String {
 }
 
 fn scheduled_restart(restart: &Map<String, Value>) -> String {
-    let text = |name: &str| restart.get(name).map(crate::format::python::text);
+    let text = |name: &str| restart.get(name).map(python::text);
     let schedule = text("schedule").unwrap_or_default();
     match text("postgres_version") {
         Some(version) => format!("{schedule} if version < {version}"),
@@ -275,7 +276,7 @@ fn title(groups: &Groups, shown: Shown<'_>) -> String {
     }
 }
 
-fn footer(paused: bool, switchover: Option<&super::summary::PlannedSwitchover>) -> String {
+fn footer(paused: bool, switchover: Option<&ScheduledSwitchover>) -> String {
     let mut text = String::new();
     if paused {
         text.push_str(" Maintenance mode: on\n");

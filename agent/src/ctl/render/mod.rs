@@ -3,6 +3,5 @@
 pub(super) mod diff;
 pub(super) mod member_table;
 pub(super) mod output;
-pub(super) mod summary;
 pub(super) mod table;
 pub(super) mod topology;

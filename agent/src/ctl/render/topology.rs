@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::summary::MemberSummary;
+use crate::format::cluster::ListedMember;
 
 /// Orders the members as a tree and prefixes their names by depth: `pg0`, `+ pg1`, `  + pg2`.
 ///
 /// The leader is the root. A member's parent is the replica named by its `replicatefrom` tag, or else the leader. Members in a cycle are
 /// attached to the leader, so that all are shown.
-pub(crate) fn arrange(members: Vec<MemberSummary>) -> Vec<MemberSummary> {
+pub(crate) fn arrange(members: Vec<ListedMember>) -> Vec<ListedMember> {
     let parents = parents(&members);
-    let mut children: BTreeMap<Option<String>, Vec<MemberSummary>> = BTreeMap::new();
+    let mut children: BTreeMap<Option<String>, Vec<ListedMember>> = BTreeMap::new();
     let mut arranged = Vec::with_capacity(members.len());
     for member in members {
         if member.leads() {
@@ -32,7 +32,7 @@ pub(crate) fn arrange(members: Vec<MemberSummary>) -> Vec<MemberSummary> {
 }
 
 /// Maps each cascading member to its upstream replica.
-fn parents(members: &[MemberSummary]) -> BTreeMap<String, String> {
+fn parents(members: &[ListedMember]) -> BTreeMap<String, String> {
     let replicas: BTreeSet<&str> = members.iter().filter(|member| !member.leads()).map(|member| member.name.as_str()).collect();
     let upstreams: BTreeMap<&str, &str> = members
         .iter()
@@ -60,11 +60,11 @@ fn parents(members: &[MemberSummary]) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::arrange;
-    use crate::ctl::render::summary::Summary;
     use crate::ctl::testing::view;
+    use crate::format::cluster::{Cluster, Modes};
 
     fn names(keys: &[(&str, &str)]) -> Vec<String> {
-        arrange(Summary::of(&view(keys)).members).into_iter().map(|member| member.name).collect()
+        arrange(Cluster::of(&view(keys), Modes::default()).members).into_iter().map(|member| member.name).collect()
     }
 
     #[test]

@@ -26,7 +26,7 @@ fn agent_config_is_accepted_and_variables_override_it() {
         load(&crate::builtin_stores(), &global, environment(&[("PATRONI_SCOPE", "other")]), None).expect("the configuration loads");
     let settings = Settings::of(&config);
     assert_eq!(settings.scope.as_deref(), Some("other"));
-    assert_eq!(settings.patience(), Duration::from_secs(10));
+    assert_eq!(settings.store_timeout(), Duration::from_secs(10));
     assert_eq!(settings.servers, "etcd3 at a:2379, b:2379");
     assert!(!settings.citus);
 }

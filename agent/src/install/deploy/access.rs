@@ -16,7 +16,6 @@ use crate::certificates::Files;
 use crate::config::review::Mistake;
 use crate::config::{Environment, LocalConfig};
 use crate::control::{Client, Report};
-use crate::format::status_json::Status;
 use crate::install::init::CTL_CONFIG;
 
 /// The timeout for one read of the store.
@@ -152,8 +151,7 @@ impl Access {
 }
 
 async fn node(client: &Client, member: &Member) -> Option<(String, Node)> {
-    let response = client.status(member).await.ok()?;
-    let (status, tags) = (Status(&response), &member.record.tags);
+    let (status, tags) = (client.status(member).await.ok()?, &member.record.tags);
     let node = Node {
         address: member.record.api_url.as_ref()?.parse::<http::Uri>().ok()?.authority()?.to_string(),
         state: status.state().to_owned(),

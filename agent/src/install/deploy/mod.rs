@@ -22,13 +22,16 @@ mod step;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::ValueHint;
 use dcs_core::registry::Registry;
 
 use self::access::Access;
 use self::description::Description;
-use self::execute::{Executor, ReportedWait, SETTLE_TIMEOUT};
+use self::execute::wait::Poll;
+use self::execute::{Executor, SETTLE_TIMEOUT};
 use self::hosts::Hosts;
 use self::live::Live;
 use self::plan::{Observed, Plan, Retentions};
@@ -178,18 +181,18 @@ async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<L
     }
     let has_new_access = pending.renewal.is_some() || pending.has_new_passwords || !pending.moved.is_empty();
     let may_wait = may_wait && !has_new_access && (pending.is_creation || pending.changes_members() || pending.has_new_repository);
-    let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
-    loop {
+    // A cluster that does not settle is left to the plan, so this wait never fails.
+    let settled = executor.wait(Duration::MAX, async |executor, waited| {
         let live = executor.access.observe().await;
         let reason = match &live {
+            _ if !may_wait || waited >= SETTLE_TIMEOUT => return Ok(Poll::Done(live)),
             Err(reason) => reason,
             Ok(live) if pending.changes_members() && live.primary().is_none() && !live.is_set("pause") => "the cluster has no primary",
-            Ok(_) => return Ok(live),
+            Ok(_) => return Ok(Poll::Done(live)),
         };
-        if !may_wait || wait.again(reason, &mut executor.console).await.is_err() {
-            return Ok(live);
-        }
-    }
+        Ok(Poll::Waiting(reason.to_owned()))
+    });
+    settled.await
 }
 
 /// Has the running servers validate changed parameters. Fails on an invalid one, and otherwise returns the warnings.

@@ -10,7 +10,7 @@ use ha_engine::decide::journal::Rule;
 use ha_engine::ports::{PeerReport, SYNC_EXCLUDED};
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Map;
 
 use super::backups;
 use super::finding::Finding;
@@ -23,7 +23,7 @@ use super::survey::Survey;
 use super::tolerance::{self, Tolerance};
 use crate::certificates;
 use crate::config::review;
-use crate::format::status_json::{Status, config_of};
+use crate::format::status::{Status, config_of};
 use crate::format::stop_record::StopRecord;
 use ha_engine::size;
 
@@ -146,7 +146,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let mut findings: Vec<Finding> = extra.into_iter().filter(|own| !is_reported(own)).collect();
     findings.extend(survey.statuses.0.iter().flat_map(|(name, status)| member_findings(survey, name, status)));
     // A member that is down has one finding, not one from each of its peers.
-    let is_up = |peer: &String| survey.statuses.of(&peer.as_str().into()).is_some_and(|status| Status(status).is_running());
+    let is_up = |peer: &String| survey.statuses.of(&peer.as_str().into()).is_some_and(|status| status.is_running());
     let probed = survey.diagnostics.iter().flat_map(|diagnostics| &diagnostics.findings);
     let never_leads = |peer: &String| {
         survey.view.as_ref().is_ok_and(|view| view.member(&peer.as_str().into()).is_some_and(|member| member.record.tags.nofailover()))
@@ -250,11 +250,11 @@ fn merge_skipped(findings: &mut Vec<Finding>, members: usize) {
 }
 
 /// Returns the findings from a member's own status.
-fn member_findings(survey: &Survey, name: &MemberName, status: &Result<Value, String>) -> Vec<Finding> {
+fn member_findings(survey: &Survey, name: &MemberName, status: &Result<Status, String>) -> Vec<Finding> {
     let leads = survey.view.as_ref().is_ok_and(|view| view.leader_name() == Some(name));
     let outage = if leads { Critical } else { Warning };
     let status = match status {
-        Ok(status) => Status(status),
+        Ok(status) => status,
         Err(error) => {
             let cause = format!("its agent does not respond: {error}");
             return vec![outage.finding("member.unreachable", cause, "start its agent, or check the network").on(name.as_str())];
@@ -271,32 +271,30 @@ fn member_findings(survey: &Survey, name: &MemberName, status: &Result<Value, St
         let severity = if level == "failed" { outage } else { Warning };
         found.push(severity.finding("member.unhealthy", format!("its PostgreSQL is {level}: {evidence}"), why));
     }
-    if status.flag("pending_restart") {
+    if status.pending_restart {
         let parameters: Vec<&str> = status.pending().map(|(name, ..)| name).collect();
         let cause = format!("changed parameters wait for a restart: {}", parameters.join(", "));
         found.push(Warning.finding("restart.pending", cause, format!("run `quoratectl restart {} --rolling --pending`", survey.scope)));
     }
-    if status.flag("failsafe_mode_is_active") {
+    if status.failsafe_mode_is_active {
         found.push(Critical.finding("failsafe.active", "the leader runs without the store", "restore the leader's access to the store"));
     }
-    match survey.diagnostics_of(name) {
-        None => found.extend(findings_without_diagnostics(status)),
-        Some(node) if node.uncatalogued.is_none() => found.push(skipped("its configuration and programs, because its agent is too old")),
-        Some(_) => {}
+    if survey.diagnostics_of(name).is_none() {
+        found.extend(findings_without_diagnostics(status));
     }
     found.into_iter().map(|finding| finding.on(name.as_str())).collect()
 }
 
 /// Returns the findings for a member that sent no diagnostics.
-fn findings_without_diagnostics(status: Status<'_>) -> Vec<Finding> {
+fn findings_without_diagnostics(status: &Status) -> Vec<Finding> {
     const UNCHECKED: &str = "so its configuration, programs, logins, disks, slots, certificates and fencing were not checked";
-    if status.0.get("quorate").is_some() {
+    if status.quorate.is_some() {
         let cause = format!("its agent sent no diagnostics, {UNCHECKED}");
         return vec![Warning.finding("member.unchecked", cause, "upgrade its agent, or run the check again")];
     }
-    let cause = format!("it runs Patroni {}, {UNCHECKED}", status.0["patroni"]["version"].as_str().unwrap_or("of an unknown version"));
+    let cause = format!("it runs Patroni {}, {UNCHECKED}", status.patroni_version().unwrap_or("of an unknown version"));
     let fix = "before a move to Quorate, run `quorate --validate-config -i` on its configuration file";
-    let old = status.server_version().filter(|version| *version < OLDEST_SERVER).map(|version| {
+    let old = status.server_version.filter(|version| *version < OLDEST_SERVER).map(|version| {
         let cause = format!("Quorate does not support its PostgreSQL {}", version / 10_000);
         Info.finding("migration.blocked", cause, format!("upgrade to PostgreSQL {} or later first", OLDEST_SERVER / 10_000))
     });
@@ -352,8 +350,8 @@ impl Cluster<'_> {
         }
     }
 
-    fn status(&self, member: &MemberName) -> Option<Status<'_>> {
-        self.survey.statuses.of(member).map(Status).filter(|status| status.is_running())
+    fn status(&self, member: &MemberName) -> Option<&Status> {
+        self.survey.statuses.of(member).filter(|status| status.is_running())
     }
 
     /// Returns the opening clause of the failover summary.
@@ -414,7 +412,7 @@ impl Cluster<'_> {
             let cause = format!("the key `{}` is damaged: {}", damage.key, damage.problem);
             Warning.finding("store.damaged", cause, "while a leader runs, delete the key from the store; the leader writes it again")
         });
-        let accepted: Vec<_> = self.survey.diagnostics.iter().filter_map(|node| node.uncatalogued.as_ref()).collect();
+        let accepted: Vec<_> = self.survey.diagnostics.iter().map(|node| &node.uncatalogued).collect();
         review::mistakes_with_accepted_parameters(document, &accepted).into_iter().map(mistake).chain(damages).collect()
     }
 

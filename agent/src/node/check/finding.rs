@@ -7,7 +7,7 @@ use ha_engine::journal::without_credentials;
 use ha_engine::ports::{Fencing, PageFormat};
 use serde::{Deserialize, Serialize};
 
-use crate::format::router_json;
+use crate::format::router;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,9 +95,9 @@ pub(crate) struct Diagnostics {
     #[serde(default)]
     pub(super) routers: Vec<RouterReport>,
     pub(super) offer: Option<ServiceProfile>,
-    /// The configured parameters that the member's PostgreSQL accepts although the catalog lacks them. `None` if the agent is too old to
-    /// run a preflight.
-    pub(super) uncatalogued: Option<Vec<String>>,
+    /// The configured parameters that the member's PostgreSQL accepts although the catalog lacks them.
+    #[serde(default)]
+    pub(super) uncatalogued: Vec<String>,
     /// The cluster's last successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) last_backup: Option<Backup>,
@@ -141,7 +141,7 @@ pub(super) struct RouterReport {
     pub(super) name: String,
     /// Whether the router still sends requests to the agent.
     pub(super) is_live: bool,
-    pub(super) state: Option<router_json::State>,
+    pub(super) state: Option<router::State>,
 }
 
 pub(super) fn is_fenced(fencing: Fencing) -> bool {

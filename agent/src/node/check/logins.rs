@@ -6,7 +6,7 @@
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::settings::values;
 
-use crate::format::status_json::Status;
+use crate::format::status::Status;
 
 /// In a cluster of up to this many members, each member tests all others.
 const SMALL_CLUSTER: usize = 5;
@@ -23,9 +23,9 @@ pub(super) fn neighbours<'a>(view: &'a ClusterView, me: &MemberName) -> Vec<&'a 
 
 /// Returns the number of WAL senders on `target` that are neither in use nor needed by a disconnected standby. `configured` is the
 /// cluster's `max_wal_senders`.
-pub(super) fn free_senders(view: &ClusterView, target: &MemberName, status: Status<'_>, configured: usize) -> usize {
+pub(super) fn free_senders(view: &ClusterView, target: &MemberName, status: &Status, configured: usize) -> usize {
     let running = status.pending().find(|(name, ..)| *name == "max_wal_senders").and_then(|(_, old, _)| values::int(old, None));
-    let senders = status.0["replication"].as_array().into_iter().flatten().map(|sender| &sender["application_name"]);
+    let senders = status.replication.iter().map(|sender| &sender["application_name"]);
     // The probes of other members do not count, because `may_try` limits them separately.
     let clients: Vec<_> = senders.filter(|name| *name != "Patroni").collect();
     let follows = |member: &&Member| {
@@ -62,7 +62,7 @@ mod tests {
             let senders: Vec<_> = (1..=connected).map(|number| json!({"application_name": format!("pg{number}")})).collect();
             let is_tried = |(index, target): &(usize, &Member)| {
                 let status = if target.name == "pg0" { json!({"replication": senders}) } else { json!({}) };
-                may_try(*index, free_senders(&view, &target.name, Status(&status), limit))
+                may_try(*index, free_senders(&view, &target.name, &serde_json::from_value(status).unwrap(), limit))
             };
             let tried: Vec<_> =
                 view.members.iter().flat_map(|me| neighbours(&view, &me.name).into_iter().enumerate()).filter(is_tried).collect();

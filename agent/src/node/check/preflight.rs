@@ -80,7 +80,7 @@ impl Diagnostics {
     /// Returns the reason why the preflight did not test whether PostgreSQL would start.
     pub(crate) fn start_check_skip_reason(&self) -> Option<&str> {
         let skipped = self.findings.iter().find(|finding| finding.code == SKIPPED && finding.cause.contains("would start"));
-        skipped.map(|finding| finding.cause.as_str()).or(self.uncatalogued.is_none().then_some("its agent is too old for a preflight"))
+        skipped.map(|finding| finding.cause.as_str())
     }
 
     /// Returns a finding that would prevent the member's promotion.

@@ -27,7 +27,6 @@ use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
 use crate::config::stores::RaftNode;
-use crate::format::status_json::Status;
 use crate::volumes::member_file;
 
 /// The timeout of all probes, which run concurrently.
@@ -151,7 +150,7 @@ pub(crate) async fn diagnose(
         leads,
         routers: routers.reports(),
         offer: preflight_result.service.map(|service| service::profile(&service, &hosts, &wal)),
-        uncatalogued: Some(preflight_result.uncatalogued),
+        uncatalogued: preflight_result.uncatalogued,
         last_backup: None,
         is_delaying_replay: node.diagnosis.is_delaying_replay,
         log_timezone: node.diagnosis.log_timezone,
@@ -202,7 +201,7 @@ async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView
     let limit = handle.snapshot().settings.postgresql.parameters.get("max_wal_senders").and_then(|limit| limit.parse().ok());
     let (mut chosen, mut findings) = (Vec::new(), Vec::new());
     for (index, name) in neighbours.iter().map(|member| &member.name).enumerate() {
-        match statuses.of(name).map(|status| logins::free_senders(view, name, Status(status), limit.unwrap_or_default())) {
+        match statuses.of(name).map(|status| logins::free_senders(view, name, status, limit.unwrap_or_default())) {
             Some(free) if logins::may_try(index, free) => chosen.push(name.clone()),
             Some(0) if index == 0 => {
                 let cause = format!("{name} has no free WAL sender for a standby that reconnects or is reinitialized");

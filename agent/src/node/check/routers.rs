@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::finding::Severity::{Critical, Info, Warning};
 use super::finding::{Diagnostics, Finding, RouterReport};
-use crate::format::router_json::{RouterRequest, server_name};
+use crate::format::router::{RouterRequest, server_name};
 
 /// How long the agent reports a router that has disappeared without unregistering.
 const RETENTION: Duration = Duration::from_secs(30 * 60);

@@ -12,8 +12,8 @@ use serde_json::Value;
 use super::finding::{Diagnostics, Voters};
 use crate::client::http::endpoint_url;
 use crate::client::peers::read_report;
-use crate::format::bounded;
-use crate::format::status_json::Status;
+use crate::format::status::Status;
+use crate::format::{bounded, lenient};
 
 /// The timeout of `GET /patroni`, as in an election.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,16 +29,16 @@ pub(crate) type Reply = Result<(u16, String), String>;
 
 /// Each member's response to `GET /patroni`, or the error of that request.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Responses(pub(crate) Vec<(MemberName, Result<Value, String>)>);
+pub(crate) struct Responses(pub(crate) Vec<(MemberName, Result<Status, String>)>);
 
 impl Responses {
-    pub(crate) fn of(&self, member: &MemberName) -> Option<&Value> {
+    pub(crate) fn of(&self, member: &MemberName) -> Option<&Status> {
         self.0.iter().find(|(name, _)| name == member)?.1.as_ref().ok()
     }
 
     /// Returns the responses as the peer reports of an election.
     pub(crate) fn reports(&self) -> Vec<PeerReport> {
-        self.0.iter().map(|(name, status)| read_report(name.clone(), status.as_ref().unwrap_or(&Value::Null))).collect()
+        self.0.iter().map(|(name, status)| read_report(name.clone(), status.as_ref().unwrap_or(&Status::default()))).collect()
     }
 }
 
@@ -46,7 +46,7 @@ impl Responses {
 pub(crate) async fn statuses<F: Future<Output = Reply>>(members: &[PeerTarget], get: impl Fn(String) -> F) -> Responses {
     let polls = members.iter().map(|member| {
         let request = fetch(get(member.api_url.clone()), STATUS_TIMEOUT);
-        async move { (member.name.clone(), request.await) }
+        async move { (member.name.clone(), request.await.map(|body| lenient::read(body).unwrap_or_default())) }
     });
     Responses(join_all(polls).await)
 }
@@ -58,8 +58,8 @@ async fn backlogs<F: Future<Output = Reply>>(
     first: &Responses,
     get: impl Fn(String) -> F,
 ) -> Vec<(MemberName, u64)> {
-    let backlog = |status: Status<'_>| status.received() - status.replayed();
-    let is_behind = |member: &&PeerTarget| first.of(&member.name).is_some_and(|status| backlog(Status(status)) > PARTIAL_RECORD);
+    let backlog = |status: &Status| status.received() - status.replayed();
+    let is_behind = |member: &&PeerTarget| first.of(&member.name).is_some_and(|status| backlog(status) > PARTIAL_RECORD);
     let behind: Vec<PeerTarget> = members.iter().filter(is_behind).cloned().collect();
     if behind.is_empty() {
         return Vec::new();
@@ -67,8 +67,8 @@ async fn backlogs<F: Future<Output = Reply>>(
     tokio::time::sleep(REPLAY_WINDOW).await;
     let second = statuses(&behind, get).await;
     let persistent_backlog = |member: PeerTarget| {
-        let before = Status(first.of(&member.name)?);
-        let now = second.of(&member.name).map_or(before, Status);
+        let before = first.of(&member.name)?;
+        let now = second.of(&member.name).unwrap_or(before);
         (now.replayed().saturating_add(PARTIAL_RECORD) < before.received()).then(|| (member.name, backlog(now)))
     };
     behind.into_iter().filter_map(persistent_backlog).collect()
@@ -138,7 +138,7 @@ impl Survey {
         };
         let ((backlogs, statuses), diagnostics) = tokio::join!(positions, diagnostics);
         // Patroni treats `/diagnostics` as a health check, so its response does not parse and is dropped.
-        let diagnostics = diagnostics.into_iter().filter_map(|body| serde_json::from_value(body.ok()?).ok()).collect();
+        let diagnostics = diagnostics.into_iter().filter_map(|body| lenient::read(body.ok()?)).collect();
         Self { scope: scope.to_owned(), view, statuses, backlogs, diagnostics }
     }
 }

@@ -10,7 +10,6 @@ use super::finding::Severity::Info;
 use super::finding::{Finding, Voters};
 use super::survey::Survey;
 use crate::format::hosts::tolerated_losses;
-use crate::format::status_json::Status;
 
 /// The number of hosts that may fail at the same time, whichever they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +68,7 @@ fn of_data(survey: &Survey, view: &ClusterView, cfg: &GlobalConfig, election: &F
     if cfg.pause || election.eligible() == 0 {
         return 0;
     }
-    let is_running = |member: &&Member| survey.statuses.of(&member.name).is_some_and(|status| Status(status).is_running());
+    let is_running = |member: &&Member| survey.statuses.of(&member.name).is_some_and(|status| status.is_running());
     let standbys = Vec::from_iter(view.members.iter().filter(is_running).filter(|member| host(member) != host(leader)));
     let tolerated = |counts: &dyn Fn(&Member) -> bool, needed: usize| {
         let hosts = standbys.iter().filter(|member| counts(member)).map(|member| host(member));

@@ -18,7 +18,7 @@ use super::host::Host;
 use super::reply::{Decoration, Reply};
 use crate::config::stores::RaftNode;
 use crate::config::{RestApiSettings, RestTimeouts};
-use crate::format::cluster_json::Modes;
+use crate::format::cluster::Modes;
 
 /// State derived from the settings. A reload replaces it.
 #[derive(Clone, Debug, Default)]

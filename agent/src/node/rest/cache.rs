@@ -13,14 +13,13 @@ use ha_engine::decide::observation::Monitor;
 use ha_engine::health::Health;
 use ha_engine::ports::{LocalState, StatusReport};
 use ha_engine::{EngineHandle, Snapshot};
-use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
 pub(crate) use super::dto::Status;
-use super::dto::{health_json, status_json};
+use super::dto::status_body;
+use super::reply::rendered;
 use super::status::{Facts, may_be_asked};
-use crate::format::python;
-use crate::format::status_json::{DEFERRED, REJECTED};
+use crate::format::status::{Agent, DEFERRED, REJECTED, UnappliedConfig};
 use crate::telemetry::LogHandle;
 
 /// The maximum age of a cached report.
@@ -193,29 +192,22 @@ impl Cache {
         let me = &self.handle.me;
         let facts = Facts::gather(&snapshot, me, &local, report.as_deref(), view_is_fresh, failsafe);
         let mut status = Status { snapshot, local, report, timeline, facts, log, body: Bytes::new() };
-        let mut body = Value::Object(status_json(&status, me));
-        body["quorate"]["health"] = health_json(&health);
-        if let Some(standing) = self.handle.standing() {
-            body["quorate"]["standing"] = standing.to_json();
-        }
-        if let Some(revision) = applied_config {
-            body["quorate"]["config_revision"] = revision.as_str().into();
-        }
-        if let Some(unapplied) = self.handle.unapplied_config() {
-            let reason = if unapplied.is_rejected { REJECTED } else { DEFERRED };
-            body["quorate"]["unapplied_config"] = serde_json::json!({"revision": unapplied.revision.as_str(), "reason": reason});
-        }
-        if let Some(preparation) = self.handle.stop_preparation() {
-            body["quorate"]["preparing_stop"] = preparation.into();
-        }
-        if let Some(started) = self.started {
-            body["quorate"]["started"] = format!("{started:.3}").into();
-            body["quorate"]["task"] = status.snapshot.task.clone().into();
-        }
-        if let Some(site) = self.handle.site() {
-            body["site"] = site.into();
-        }
-        status.body = Bytes::from(python::json(&body));
+        let agent = Agent {
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            health: Some((&health).into()),
+            standing: self.handle.standing().map(|standing| standing.to_json()),
+            config_revision: applied_config.map(|revision| revision.as_str().to_owned()),
+            unapplied_config: self.handle.unapplied_config().map(|unapplied| UnappliedConfig {
+                revision: unapplied.revision.as_str().to_owned(),
+                reason: if unapplied.is_rejected { REJECTED } else { DEFERRED }.to_owned(),
+            }),
+            preparing_stop: self.handle.stop_preparation(),
+            started: self.started.map(|started| format!("{started:.3}")),
+            task: self.started.map(|_| status.snapshot.task.clone()),
+        };
+        let mut body = status_body(&status, me, agent);
+        body.site = self.handle.site().map(str::to_owned);
+        status.body = rendered(&body);
         let status = Arc::new(status);
         if !any_report {
             *self.last.write().unwrap_or_else(PoisonError::into_inner) = Some((Arc::clone(&status), health));

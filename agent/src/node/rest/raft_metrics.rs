@@ -5,7 +5,7 @@ use std::fmt::Display;
 use dcs_raft::status::{NodeRole, PeerStatus, Status};
 
 use super::metrics::{Page, escaped};
-use crate::format::raft_json::log_entries;
+use crate::format::raft::Node;
 
 /// Renders the metrics of a Raft node. A node that is unresponsive or has no cluster yet reports no leadership and no quorum.
 pub(super) fn metrics_text(status: Option<&Status>, scope: &str, name: &str) -> String {
@@ -18,7 +18,7 @@ pub(super) fn metrics_text(status: Option<&Status>, scope: &str, name: &str) -> 
     counter(&mut page, "term", "Current term of the Raft cluster.", status.term);
     counter(&mut page, "commit_index", "Index of the last committed Raft log entry.", status.commit);
     counter(&mut page, "applied_index", "Index of the last Raft log entry that this node has applied.", status.applied);
-    gauge(&mut page, "log_entries", "Raft log entries on this node not yet compacted into a snapshot.", log_entries(status));
+    gauge(&mut page, "log_entries", "Raft log entries on this node not yet compacted into a snapshot.", Node::from(status).log_entries);
     let peers = &status.peers;
     peer_gauge(&mut page, peers, "connected", "Value is 1 if there is a connection to the peer, 0 otherwise.", |peer| {
         Some(u8::from(peer.connected))

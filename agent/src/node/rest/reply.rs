@@ -7,10 +7,12 @@ use ha_engine::decide::COMPATIBLE_VERSION;
 use http::header::{CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, SERVER, WWW_AUTHENTICATE};
 use http::{Method, StatusCode};
 use hyper::ext::ReasonPhrase;
-use serde_json::Value;
 
 use crate::config::{RestApiSettings, ServerTokens};
+use crate::format::error_kind::{self, ErrorKind};
 use crate::format::python;
+
+const JSON: &str = "application/json";
 
 /// Configured response headers.
 #[derive(Clone, Debug, Default)]
@@ -72,13 +74,13 @@ impl Reply {
     }
 
     /// Creates a JSON response with Patroni's spacing, because scripts search for `"role": "primary"`.
-    pub(crate) fn json(status: StatusCode, value: &Value) -> Self {
-        Self::rendered_json(status, Bytes::from(python::json(value)))
+    pub(crate) fn json(status: StatusCode, value: &impl serde::Serialize) -> Self {
+        Self::rendered_json(status, rendered(value))
     }
 
     /// Creates a response from JSON that is already rendered.
     pub(crate) fn rendered_json(status: StatusCode, body: Bytes) -> Self {
-        Self { status, content: Content::Body("application/json", body), headers: Vec::new() }
+        Self { status, content: Content::Body(JSON, body), headers: Vec::new() }
     }
 
     /// Creates a `text/plain` response, which is safe for arbitrary text.
@@ -120,6 +122,12 @@ impl Reply {
         self
     }
 
+    /// Names the category of this error, if the status alone does not imply it.
+    #[must_use]
+    pub(super) fn with_kind(self, kind: ErrorKind) -> Self {
+        self.with_header(error_kind::HEADER, header_of(kind))
+    }
+
     /// Creates the 401 response for missing or wrong credentials.
     pub(crate) fn unauthorized(reason: &'static str) -> Self {
         let mut reply = Self::text(StatusCode::UNAUTHORIZED, reason);
@@ -139,6 +147,11 @@ impl Reply {
         let headers = response.headers_mut();
         if let (Some(server), false) = (&decoration.server, matches!(self.content, Content::StatusOnly)) {
             headers.insert(SERVER, server.clone());
+        }
+        // A failed health check is no error of the request.
+        let is_message = !matches!(self.content, Content::StatusOnly | Content::Body(JSON, _));
+        if is_message && self.status.as_u16() >= 400 {
+            headers.insert(error_kind::HEADER, header_of(ErrorKind::of_status(self.status.as_u16())));
         }
         for (name, value) in self.headers {
             headers.insert(name, value);
@@ -169,6 +182,10 @@ impl Reply {
 /// Renders `value` for [`Reply::rendered_json`].
 pub(super) fn rendered(value: &impl serde::Serialize) -> Bytes {
     Bytes::from(python::json(&serde_json::json!(value)))
+}
+
+fn header_of(kind: ErrorKind) -> HeaderValue {
+    HeaderValue::try_from(kind.to_header()).expect("the name of a kind is ASCII")
 }
 
 fn page(status: StatusCode, phrase: &str, explanation: &str) -> String {

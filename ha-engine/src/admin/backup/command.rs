@@ -1,5 +1,6 @@
 //! Runs the backup command.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -8,18 +9,20 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 
 use crate::admin::Node;
-use crate::admin::backup_tool::Tool;
 use crate::admin::local::login::Login;
 use crate::admin::local::output::on_one_line;
 use crate::admin::local::scratch;
+use crate::admin::repository::catalogue::branch::Position;
+use crate::admin::repository::own_repository::OwnStanza;
+use crate::admin::repository::port::{Stanza, Tool};
 use crate::cancel::Cancel;
 use crate::postgres::blocking;
 use crate::postgres::client::connection::Target;
 use crate::postgres::datadir::layout::sibling_path;
 use crate::postgres::process::processes;
 use crate::postgres::process::runner::{Program, RunError};
-use crate::settings::CommandLine;
 use crate::settings::repository::PROGRAM;
+use crate::settings::{CommandLine, Repository};
 
 /// The number of final output lines that are quoted for a failure, if no line is marked as an error.
 const FALLBACK_LINES: usize = 3;
@@ -77,6 +80,22 @@ impl Tool for Node {
 
     async fn save_configuration(&self, document: &Map<String, Value>) -> Result<()> {
         self.write_configuration(document).await
+    }
+
+    async fn stanza<'a>(&'a self, repository: &Repository) -> Result<Box<dyn Stanza + 'a>> {
+        Ok(Box::new(OwnStanza { node: self, tool: self.pgbackrest(repository).await? }))
+    }
+
+    async fn wal_position(&self) -> Result<Position> {
+        Self::wal_position(self).await
+    }
+
+    fn damaged_backups(&self) -> BTreeSet<String> {
+        Self::damaged_backups(self)
+    }
+
+    async fn lack_of_space(&self, bytes: u64) -> Option<String> {
+        Self::lack_of_space(self, bytes).await
     }
 }
 

@@ -25,8 +25,8 @@ use tokio::time::sleep;
 use self::due::Facts;
 pub(super) use self::readings::Readings;
 pub use self::recovery_bootstrap::RecoveryState;
-use super::backup_tool::Tool;
 use super::repository::catalogue::report::RepositoryReport;
+use super::repository::port::Tool;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal;
 use crate::decide::journal::Rule;
@@ -294,7 +294,7 @@ impl Operator {
         let back_up = async {
             match (self.host.settings().backup_command, self.repository()) {
                 (Some(command), _) => node.back_up(&command, is_first).await.map(|()| FinishedBackup::default()),
-                (None, Some((node, repository))) => self.back_up_to(node, &repository, claim, policy).await,
+                (None, Some(repository)) => self.back_up_to(&repository, claim, policy).await,
                 (None, None) => Err(anyhow!(NO_COMMAND)),
             }
         };

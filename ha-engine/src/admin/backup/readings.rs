@@ -8,13 +8,12 @@ use anyhow::{Result, ensure};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::admin::Node;
-use crate::admin::repository::PgBackRest;
 use crate::admin::repository::catalogue::Catalogue;
 use crate::admin::repository::catalogue::branch::Branch;
+use crate::admin::repository::catalogue::branch::Position;
 use crate::admin::repository::catalogue::expiry::Retention;
 use crate::admin::repository::catalogue::report::{Primary, RepositoryReport};
-use crate::admin::repository::own_repository::Position;
+use crate::admin::repository::port::Stanza;
 use crate::admin::{Operator, Refusal, until_cancelled};
 use crate::settings::Repository;
 
@@ -56,6 +55,7 @@ pub(super) struct Reading {
 pub(super) struct Basis {
     repository: Repository,
     pub(super) is_primary: bool,
+    has_taken_over_archive: bool,
     retention_days: Option<u32>,
     member_retention: Option<u32>,
     /// The ID of the last successful backup.
@@ -71,28 +71,28 @@ pub(super) struct Survey {
 }
 
 impl Operator {
-    /// Returns the node and its repository, if one is configured.
-    pub(super) fn repository(&self) -> Option<(&Node, Repository)> {
-        Some((self.node.as_deref()?, self.host.settings().repository?))
+    pub(super) fn repository(&self) -> Option<Repository> {
+        self.host.settings().repository
     }
 
     pub(super) fn basis(&self) -> Option<Basis> {
-        let (node, repository) = self.repository()?;
+        let repository = self.repository()?;
         let record = self.engine.gate.borrow().record.clone();
         Some(Basis {
             repository,
             is_primary: self.engine.primary_lease().is_some(),
+            has_taken_over_archive: self.engine.wal_status().has_taken_over_archive,
             retention_days: self.config().backups().retention_days,
             member_retention: record.backups.member_retention,
             last_success: record.backups.last_success.map(|backup| backup.id),
             cutover: record.cutover.map(|cutover| cutover.id),
-            damaged: node.damaged_backups(),
+            damaged: self.backups.damaged_backups(),
         })
     }
 
     /// Returns the latest reading, if it is of the repository that is currently configured.
     pub(super) fn reading(&self) -> Option<Arc<Reading>> {
-        let (_, repository) = self.repository()?;
+        let repository = self.repository()?;
         self.readings.latest.borrow().clone().filter(|reading| reading.basis.repository == repository)
     }
 
@@ -134,11 +134,10 @@ impl Operator {
 
     /// Reads the repository regularly, on request, and after a change that affects the result, until [`Operator::stop`].
     pub(in crate::admin) async fn watch_repository(&self) {
-        let Some(node) = &self.node else { return };
-        let _ = until_cancelled(&self.stop.token(), async { tokio::join!(self.read_loop(node), self.configure_loop(node)) }).await;
+        let _ = until_cancelled(&self.stop.token(), async { tokio::join!(self.read_loop(), self.configure_loop()) }).await;
     }
 
-    async fn read_loop(&self, node: &Node) {
+    async fn read_loop(&self) {
         let mut cycles = self.engine.subscribe();
         let mut is_requested = false;
         while cycles.has_changed().is_ok() {
@@ -149,7 +148,7 @@ impl Operator {
             let is_current = last.is_some_and(|last| Some(&last.basis) == basis.as_ref()) && due_at > Some(Instant::now());
             let has_repository = basis.is_some();
             if let Some(basis) = basis.filter(|_| is_requested || !is_current) {
-                self.readings.latest.send_replace(Some(Arc::new(self.read(node, basis).await)));
+                self.readings.latest.send_replace(Some(Arc::new(self.read(basis).await)));
                 is_requested = false;
                 continue;
             }
@@ -163,7 +162,7 @@ impl Operator {
     }
 
     /// Updates pgBackRest's configuration file after each reload, even while a read is blocked on the repository.
-    async fn configure_loop(&self, node: &Node) {
+    async fn configure_loop(&self) {
         let mut cycles = self.engine.subscribe();
         let mut configured = None;
         loop {
@@ -171,7 +170,7 @@ impl Operator {
             let wanted = self.host.settings().repository.map(|repository| (repository, settings.global.document.clone()));
             if let Some((repository, _)) = wanted.as_ref().filter(|_| wanted != configured) {
                 // An error is reported by the next read of the repository.
-                configured = node.pgbackrest(repository).await.ok().and(wanted.clone());
+                configured = self.backups.stanza(repository).await.ok().and(wanted.clone());
             }
             super::log(self.publish_own_retention().await);
             if cycles.changed().await.is_err() {
@@ -180,17 +179,17 @@ impl Operator {
         }
     }
 
-    async fn read(&self, node: &Node, basis: Basis) -> Reading {
+    async fn read(&self, basis: Basis) -> Reading {
         let began = Instant::now();
         let survey = async {
-            let tool = node.pgbackrest(&basis.repository).await?;
+            let tool = self.backups.stanza(&basis.repository).await?;
             // A server that is starting or stopping has no position.
-            let position = if basis.is_primary { node.wal_position().await.ok() } else { None };
-            let survey = self.survey(node, &tool, position.as_ref()).await?;
+            let position = if basis.is_primary { self.backups.wal_position().await.ok() } else { None };
+            let survey = self.survey(&*tool, position.as_ref()).await?;
             if survey.report.has_stanza {
                 tool.ensure_writable().await?;
             } else {
-                let (repository, remedy) = (&basis.repository, tool.missing_stanza_remedy());
+                let (repository, remedy) = (&basis.repository, missing_stanza_remedy(&*tool));
                 ensure!(basis.last_success.is_none() || repository.may_recreate, "{repository} has no backups of this cluster; {remedy}");
             }
             anyhow::Ok(survey)
@@ -204,24 +203,24 @@ impl Operator {
     }
 
     /// Reads the catalogue and builds the report. Only the primary passes a `position`.
-    pub(super) async fn survey(&self, node: &Node, tool: &PgBackRest, position: Option<&Position>) -> Result<Survey> {
-        let is_handing_over = self.engine.wal_status().archive_pending > 0;
-        let catalogue = node.catalogue(tool).await?;
+    pub(super) async fn survey(&self, tool: &dyn Stanza, position: Option<&Position>) -> Result<Survey> {
+        let is_handing_over = !self.engine.wal_status().has_taken_over_archive;
+        let catalogue = tool.catalogue().await?;
         let own = match position {
             Some(position) => position.branch(&catalogue),
             None => self.branch_of_leader(&catalogue),
         };
         let mut report = RepositoryReport::of(&catalogue, own.as_ref());
-        report.repository = tool.repository.to_string();
+        report.repository = tool.repository().to_string();
         if let (Some(own), Some(position)) = (&own, position) {
             // The WAL of a former primary may not have reached the archive yet.
             let archived_until = if is_handing_over { 0 } else { position.archived_until };
             report.add_primary_findings(
                 own,
-                &Primary { archived_until, latest: node.latest_timeline(tool, own).await?, retention: self.retention() },
+                &Primary { archived_until, latest: tool.latest_timeline(own).await?, retention: self.retention() },
             );
             if let Some(newest) = report.newest() {
-                report.lack_of_space = node.lack_of_space(newest.database_bytes).await;
+                report.lack_of_space = self.backups.lack_of_space(newest.database_bytes).await;
             }
         }
         Ok(Survey { catalogue, report })
@@ -241,4 +240,8 @@ impl Operator {
             now: self.engine.clock.wall().as_second(),
         }
     }
+}
+
+pub(super) fn missing_stanza_remedy(tool: &dyn Stanza) -> String {
+    format!("mount the repository, or if its content is lost, run `{}` on the primary", tool.display_command("--no-online stanza-create"))
 }

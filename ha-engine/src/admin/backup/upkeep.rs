@@ -3,37 +3,31 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use super::kind::is_full_due;
 use super::log;
-use super::readings::{Reading, Survey};
-use crate::admin::Node;
-use crate::admin::repository::PgBackRest;
-use crate::admin::repository::catalogue::annotation;
+use super::readings::{Reading, Survey, missing_stanza_remedy};
+use crate::admin::local::output::listing;
 use crate::admin::repository::catalogue::expiry::Expiry;
+use crate::admin::repository::catalogue::{Catalogue, annotation};
+use crate::admin::repository::port::Stanza;
 use crate::admin::{Loaded, Operator, Refusal};
 use crate::settings::{BackupPolicy, Repository};
 use crate::types::backup::{Backup, BackupReason, FinishedBackup};
 
 impl Operator {
     /// Takes the backup that `claim` describes.
-    pub(super) async fn back_up_to(
-        &self,
-        node: &Node,
-        repository: &Repository,
-        claim: &Backup,
-        policy: &BackupPolicy,
-    ) -> Result<FinishedBackup> {
-        let tool = node.pgbackrest(repository).await?;
-        let position = node.wal_position().await?;
+    pub(super) async fn back_up_to(&self, repository: &Repository, claim: &Backup, policy: &BackupPolicy) -> Result<FinishedBackup> {
+        let tool = self.backups.stanza(repository).await?;
+        let position = self.backups.wal_position().await?;
         let backups = self.engine.gate.borrow().record.backups.clone();
-        let catalogue = node.prepare_stanza(&tool, position.system_id, backups.last_success.is_none() || repository.may_recreate).await?;
-        node.record_damage(&tool).await?;
+        let catalogue = prepare_stanza(&*tool, position.system_id, backups.last_success.is_none() || repository.may_recreate).await?;
+        tool.record_damage().await?;
 
         let own = position.branch(&catalogue);
         let is_followed = match &own {
-            Some(own) => node.latest_timeline(&tool, own).await?.is_ok_and(|latest| latest <= own.timeline),
+            Some(own) => tool.latest_timeline(own).await?.is_ok_and(|latest| latest <= own.timeline),
             None => true,
         };
         let is_full = own.is_none_or(|own| is_full_due(&own, policy.full_schedule.as_ref(), claim.started()));
@@ -43,26 +37,41 @@ impl Operator {
             annotations.push((annotation::CURRENT, annotation::YES.to_owned()));
         }
         annotations.extend(catalogue.former_retention().max(policy.retention_days).map(|days| (annotation::RETENTION, days.to_string())));
-        let mut options = Vec::from_iter(annotations.iter().map(|(key, value)| format!("--annotation={key}={value}")));
-        options.push(if is_full { "--type=full" } else { "--type=diff" }.to_owned());
 
-        node.take_backup(&tool, &catalogue, options).await
+        tool.back_up(is_full, &annotations).await?;
+        self.verify_backup(&*tool, &catalogue).await
+    }
+
+    /// Verifies that the repository has a complete backup that it did not have `before`.
+    async fn verify_backup(&self, tool: &dyn Stanza, before: &Catalogue) -> Result<FinishedBackup> {
+        let position = self.backups.wal_position().await?;
+        let after = tool.catalogue().await?;
+        let new = after.backups.iter().rfind(|backup| before.backup(&backup.label).is_none());
+        let new = new.context("pgBackRest has reported success, but the repository has no new backup")?;
+        let is_complete = position.branch(&after).is_some_and(|own| own.backups().any(|backup| backup.label == new.label));
+        ensure!(is_complete, "the archive lacks the WAL of the new backup {}; check `archive_command`", new.label);
+        let mut damage = None;
+        if new.has_page_errors {
+            let files = tool.damaged_files(&new.label).await;
+            damage = Some(listing("they are in these files", &files).unwrap_or("pgBackRest names no file".to_owned()));
+        }
+        Ok(FinishedBackup { label: Some(new.label.clone()), damage })
     }
 
     /// Expires backups, and acts on the latest reading unless it was already `handled`. Runs between backups, which need pgBackRest's lock.
     pub(super) async fn maintain_repository(&self, handled: &mut Option<Arc<Reading>>) {
-        let Some((node, repository)) = self.repository() else { return };
+        let Some(repository) = self.repository() else { return };
         // A restore may be reading a backup that would expire.
         let is_operating = self.active().is_some();
         if !is_operating && self.readings.is_expiry_due.swap(false, Ordering::Relaxed) {
-            log(self.expire_and_report(node, &repository).await);
+            log(self.expire_and_report(&repository).await);
         }
         let is_current = |reading: &Arc<Reading>| Some(&reading.basis) == self.basis().as_ref();
         let is_new = |reading: &Arc<Reading>| handled.as_ref().is_none_or(|last| !Arc::ptr_eq(last, reading));
         let Some(reading) = self.reading().filter(is_current).filter(is_new) else { return };
         *handled = Some(Arc::clone(&reading));
         log(self.schedule_needed_backup(&reading).await);
-        log(self.record_state(node, &repository, &reading).await);
+        log(self.record_state(&repository, &reading).await);
     }
 
     async fn schedule_needed_backup(&self, reading: &Reading) -> Result<()> {
@@ -83,10 +92,10 @@ impl Operator {
     }
 
     /// Records damaged backups and a longer retention in the repository. The store may be lost before the next backup.
-    async fn record_state(&self, node: &Node, repository: &Repository, reading: &Reading) -> Result<()> {
+    async fn record_state(&self, repository: &Repository, reading: &Reading) -> Result<()> {
         let (Ok(report), Some((newest, recorded))) = (&reading.result, &reading.record) else { return Ok(()) };
-        let tool = node.pgbackrest(repository).await?;
-        node.record_damage(&tool).await?;
+        let tool = self.backups.stanza(repository).await?;
+        tool.record_damage().await?;
         let Some(Expiry { days, former_days, .. }) = &report.expiry else { return Ok(()) };
         if let Some(longest) = days.max(former_days).filter(|longest| Some(*longest) > *recorded) {
             tool.annotate(newest, annotation::RETENTION, &longest.to_string()).await?;
@@ -97,8 +106,8 @@ impl Operator {
 
     /// Expires backups, and records the error separately. A failed expiry does not count as a failed backup: otherwise, credentials without
     /// permission to delete would cause an endless series of backups.
-    async fn expire_and_report(&self, node: &Node, repository: &Repository) -> Result<()> {
-        let error = async { self.expire(node, &node.pgbackrest(repository).await?).await }.await.err().map(|error| format!("{error:#}"));
+    async fn expire_and_report(&self, repository: &Repository) -> Result<()> {
+        let error = async { self.expire(&*self.backups.stanza(repository).await?).await }.await.err().map(|error| format!("{error:#}"));
         self.request_reading();
         if let Some(error) = &error {
             self.report_backup(format!("the expiry has failed: {error}"), true);
@@ -114,8 +123,8 @@ impl Operator {
         Ok(())
     }
 
-    async fn expire(&self, node: &Node, tool: &PgBackRest) -> Result<()> {
-        let Survey { report, .. } = self.survey(node, tool, Some(&node.wal_position().await?)).await?;
+    async fn expire(&self, tool: &dyn Stanza) -> Result<()> {
+        let Survey { report, .. } = self.survey(tool, Some(&self.backups.wal_position().await?)).await?;
         let Some(expiry) = report.expiry.filter(|expiry| expiry.days.is_some() && expiry.former_days.is_none()) else { return Ok(()) };
         let deletions = expiry.deletions();
         // Only a deletion frees WAL, so the only other reason to continue is to retry a failed expiry.
@@ -128,7 +137,7 @@ impl Operator {
         }
         let catalogue = tool.catalogue().await?;
         if let Some(label) = deletions.iter().find(|label| catalogue.backup(label).is_some()) {
-            anyhow::bail!("pgBackRest has reported success, but the repository still has the backup {label}");
+            bail!("pgBackRest has reported success, but the repository still has the backup {label}");
         }
         if let Some(full_count) = catalogue.full_count().filter(|_| catalogue.may_expire_wal()) {
             tool.delete_old_wal(full_count).await?;
@@ -144,16 +153,16 @@ impl Operator {
 
     async fn record_confirmation(&self, confirmed: Expiry) -> Result<()> {
         let own = self.repository().filter(|_| self.engine.primary_lease().is_some());
-        let Some((node, repository)) = own else { anyhow::bail!("only a primary with `quorate.backup` expires backups") };
+        let Some(repository) = own else { bail!("only a primary with `quorate.backup` expires backups") };
         let record = self.load().await?.record;
         ensure!(record.backups.running.is_none(), "a backup is running; try again when it has ended");
         ensure!(record.active().is_none(), "a restore or an upgrade is in progress; try again when it has ended");
 
-        let tool = node.pgbackrest(&repository).await?;
-        let Survey { catalogue, report } = self.survey(node, &tool, Some(&node.wal_position().await?)).await?;
+        let tool = self.backups.stanza(&repository).await?;
+        let Survey { catalogue, report } = self.survey(&*tool, Some(&self.backups.wal_position().await?)).await?;
         let present = report.expiry.filter(|expiry| expiry.days == confirmed.days && expiry.outdated == confirmed.outdated);
         let Some((Expiry { days: Some(days), last_sound, .. }, newest)) = present.zip(catalogue.backups.last()) else {
-            anyhow::bail!("the retention or the backups have changed since they were listed; run the command again");
+            bail!("the retention or the backups have changed since they were listed; run the command again");
         };
         tool.annotate(&newest.label, annotation::RETENTION, &days.to_string()).await?;
         if let Some(sound) = last_sound {
@@ -175,7 +184,7 @@ impl Operator {
     /// Publishes the retention from this node's own pgBackRest options to the primary, if it is longer than the cluster's. Earlier releases
     /// kept the retention in those options, and the operator may still rely on it.
     pub(super) async fn publish_own_retention(&self) -> Result<()> {
-        let own = self.repository().and_then(|(_, repository)| repository.own_retention());
+        let own = self.repository().and_then(|repository| repository.own_retention());
         let known = self.retention();
         let has_cluster = self.engine.last_view().is_some_and(|view| view.system_id().is_some());
         if !has_cluster || own <= known.days.max(known.of_members) {
@@ -188,4 +197,27 @@ impl Operator {
         self.publish_backups(self.deadline().bound("the store", self.write(&self.stop.token(), raise)).await??.record.backups);
         Ok(())
     }
+}
+
+/// Ensures that the stanza accepts the WAL of the system `system_id`. Returns the catalogue.
+async fn prepare_stanza(tool: &dyn Stanza, system_id: u64, may_create: bool) -> Result<Catalogue> {
+    let catalogue = tool.catalogue().await?;
+    let repository = tool.repository();
+    let action = match catalogue.systems.last() {
+        Some(current) if current.id == system_id => return Ok(catalogue),
+        None if may_create => "stanza-create",
+        // Creating a new stanza would hide a missing mount.
+        None => bail!("{repository} has no backup.info for {}: {}", repository.stanza, missing_stanza_remedy(tool)),
+        // The coordinator of an upgrade has switched the stanza, and failed before it could switch back.
+        Some(current) if catalogue.system(system_id).is_some() && !current.has_wal() => "stanza-upgrade",
+        Some(current) => bail!(
+            "the stanza {} in {repository} belongs to another database system, of PostgreSQL {}. After a manual upgrade, run `{}`; \
+                 otherwise choose another repository",
+            repository.stanza,
+            current.major,
+            tool.display_command("--no-online stanza-upgrade")
+        ),
+    };
+    tool.register(action).await?;
+    tool.catalogue().await
 }

@@ -107,7 +107,7 @@ impl Operator {
         is_done: impl Fn(&Operation, &str) -> bool + Sync,
     ) -> Result<Vec<String>> {
         let (Limit::WithoutProgress(timeout) | Limit::Total(timeout)) = limit;
-        let mut stall = Stall::new(timeout);
+        let mut stall = Stall::default();
         let mut next_probe = Deadline::after(PROBE_INTERVAL);
         let mut failures = 0;
         let mut activities = BTreeMap::new();
@@ -126,7 +126,7 @@ impl Operator {
                 next_probe = Deadline::after(PROBE_INTERVAL);
             }
             let progress = matches!(limit, Limit::WithoutProgress(_)).then(|| activities.clone());
-            if failures >= 2 || stall.has_stalled(progress) {
+            if failures >= 2 || stall.unchanged_for(progress) >= timeout {
                 return Ok(late);
             }
             until_cancelled(work.cancel, sleep(URGENT_POLL)).await?;

@@ -31,17 +31,19 @@ impl Node {
             Ok((data_dir::is_empty(&places.data)?, u64::from_ne_bytes(id).to_string()))
         };
         let (is_empty, system_id) = self.on_disk(inspect).await?;
-        Ok(match cutover.filter(|cutover| cutover.data.system_id == system_id) {
-            _ if is_empty => Data::Empty,
-            None => Data::Former,
-            Some(cutover) if cutover.former_system_id != system_id => Data::Current,
-            Some(cutover) => {
+        if is_empty {
+            return Ok(Data::Empty);
+        }
+        let Some(cutover) = cutover else { return Ok(Data::Former) };
+        let is_current = match cutover.has_installed(&system_id) {
+            Some(is_current) => is_current,
+            None => {
                 let programs = self.installed(work).await?;
                 let own = programs.identity(&programs.control(&self.postgres.data_dir()).await?)?;
-                let points = self.switch_points(own.timeline).await;
-                if cutover.is_continued_by(own.timeline, points.as_deref()) { Data::Current } else { Data::Former }
+                cutover.is_continued_by(own.timeline, self.switch_points(own.timeline).await.as_deref())
             }
-        })
+        };
+        Ok(if is_current { Data::Current } else { Data::Former })
     }
 
     pub(crate) async fn switch_points(&self, timeline: u32) -> Option<Vec<u64>> {

@@ -132,7 +132,7 @@ impl Operator {
         // Allow `--go-back` while an upgrade is still starting: it is needed most when the new version does not start.
         let blocks = |active: &&Operation| !(request.goes_back() && active.request.is_upgrade() && active.phase >= Phase::Starting);
         if let Some(active) = loaded.record.active().filter(blocks) {
-            return Err(Refusal::Conflict(format!("the {} is already in progress; resume it, or abort it", active.request)));
+            return Err(Refusal::Busy(format!("the {} is already in progress; resume it, or abort it", active.request)));
         }
         let mut operation = self.plan(request, loaded);
         operation.assessment.problems.extend(self.probe_all(&operation, loaded).await);

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use tokio::time::{Instant, sleep};
 
 use crate::admin::Node;
-use crate::admin::backup_tool::Tool as _;
+use crate::admin::repository::port::Tool as _;
 use crate::postgres::blocking;
 use crate::postgres::datadir::wal;
 use crate::postgres::datadir::wal::Status;
@@ -108,13 +108,13 @@ impl Node {
         if waiting.is_empty() || self.is_archiving_off().await? {
             return Ok(None);
         }
-        let mut stall = Stall::new(limit);
+        let mut stall = Stall::default();
         while let Some(first) = waiting.first() {
             if !tokio::fs::try_exists(wal::status_file(&self.postgres.data_dir(), first, Status::Ready)).await? {
                 waiting.pop_first();
                 continue;
             }
-            if stall.has_stalled(waiting.len()) {
+            if stall.unchanged_for(waiting.len()) >= limit {
                 break;
             }
             self.progress.set_text(format!("waiting for the archiver; files left: {}", waiting.len()));

@@ -68,7 +68,7 @@ struct Watch {
 
 impl Watch {
     fn new() -> Self {
-        Self { began: Instant::now(), last: None, written: 0, idle: Stall::new(IDLE_TIMEOUT), busy: Stall::new(BUSY_TIMEOUT) }
+        Self { began: Instant::now(), last: None, written: 0, idle: Stall::default(), busy: Stall::default() }
     }
 
     /// Returns whether the checkpointer has stalled. A checkpointer that cannot be observed never counts as stalled.
@@ -86,8 +86,8 @@ impl Watch {
         if reading.abs_diff(self.written) >= PAGE_SIZE {
             self.written = reading;
         }
-        let is_idle = self.idle.has_stalled(reading);
-        let writes_nothing = self.busy.has_stalled(self.written);
+        let is_idle = self.idle.unchanged_for(reading) >= IDLE_TIMEOUT;
+        let writes_nothing = self.busy.unchanged_for(self.written) >= BUSY_TIMEOUT;
         if is_idle || writes_nothing {
             return Status::Stalled;
         }

@@ -158,11 +158,11 @@ async fn await_confirmations(
     progress: &Progress,
 ) -> Result<Vec<Slot>> {
     let goal = flushed(connection).await?;
-    let mut stall = Stall::new(limit);
+    let mut stall = Stall::default();
     loop {
         update_positions(slots, &self::slots(connection).await?);
         let behind: Vec<Slot> = slots.iter().filter(|slot| slot.is_active && slot.confirmed < goal).cloned().collect();
-        if behind.is_empty() || stall.has_stalled(positions(&behind, goal)) {
+        if behind.is_empty() || stall.unchanged_for(positions(&behind, goal)) >= limit {
             return Ok(behind);
         }
         let bytes = behind.iter().map(|slot| goal.saturating_sub(slot.confirmed)).max().unwrap_or_default();

@@ -92,12 +92,12 @@ pub(in crate::admin) fn tagged_pids(directory: &Path) -> impl Iterator<Item = i3
 /// Runs `work`, and fails if the server of one of `data_dirs` stalls in a start or a shutdown. `work` must be safe to drop.
 pub(in crate::admin) async fn unless_stuck<T>(data_dirs: &[&Path], work: impl Future<Output = Result<T>>) -> Result<T> {
     let watch = async {
-        let mut stall = Stall::new(STALL_TIMEOUT);
+        let mut stall = Stall::default();
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let data_dirs: Vec<PathBuf> = data_dirs.iter().map(|data_dir| data_dir.to_path_buf()).collect();
             let reading = blocking(move || data_dirs.iter().find_map(|data_dir| transition_of(data_dir))).await;
-            if stall.has_stalled(reading) && reading.is_some() {
+            if stall.unchanged_for(reading) >= STALL_TIMEOUT && reading.is_some() {
                 return anyhow!("a private server has made no progress in its start or shutdown for {} s", STALL_TIMEOUT.as_secs());
             }
         }
@@ -120,7 +120,7 @@ fn transition_of(data_dir: &Path) -> Option<(i32, Option<u64>)> {
 /// fast shutdown first, because an immediate shutdown would empty the unlogged tables in `data`.
 pub(in crate::admin) async fn kill_leftovers(directory: &Path, data: Option<&Path>) -> Result<()> {
     let data_dirs: Vec<PathBuf> = [directory.join("new"), directory.join("copy")].into_iter().chain(data.map(Path::to_owned)).collect();
-    let mut stall = Stall::new(SHUTDOWN_TIMEOUT);
+    let mut stall = Stall::default();
     let mut immediate: Option<Deadline> = None;
     loop {
         let stop = if immediate.is_some() { Signal::SIGQUIT } else { Signal::SIGINT };
@@ -134,7 +134,7 @@ pub(in crate::admin) async fn kill_leftovers(directory: &Path, data: Option<&Pat
         });
         let Some((pid, progress)) = left.await else { return Ok(()) };
         ensure!(!immediate.is_some_and(Deadline::has_passed), "process {pid} of an earlier step does not end");
-        if stall.has_stalled(progress) {
+        if stall.unchanged_for(progress) >= SHUTDOWN_TIMEOUT {
             immediate.get_or_insert_with(|| Deadline::after(SHUTDOWN_TIMEOUT));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

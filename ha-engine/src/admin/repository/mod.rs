@@ -3,6 +3,7 @@
 pub(super) mod catalogue;
 mod config_file;
 pub(super) mod own_repository;
+pub(super) mod port;
 mod records;
 pub(super) mod saved_config;
 
@@ -77,13 +78,6 @@ impl PgBackRest {
     /// Formats the command line with these `args`, for use in a message.
     pub(in crate::admin) fn display_command(&self, args: &str) -> String {
         format!("{PROGRAM} {} {args}", Vec::from_iter(self.arguments.iter().map(|word| quote(word))).join(" "))
-    }
-
-    pub(in crate::admin) fn missing_stanza_remedy(&self) -> String {
-        format!(
-            "mount the repository, or if its content is lost, run `{}` on the primary",
-            self.display_command("--no-online stanza-create")
-        )
     }
 
     /// Runs a command whose standard output is data, and leaves the exit status to the caller.

@@ -2,43 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use dcs_core::model::{HistoryLine, Timeline};
+use anyhow::{Context as _, Result};
+use async_trait::async_trait;
+use dcs_core::model::Timeline;
 
 use super::PgBackRest;
-use super::catalogue::branch::Branch;
+use super::catalogue::branch::{Branch, Position};
 use super::catalogue::rivals::Ambiguous;
 use super::catalogue::{Catalogue, annotation};
+use super::port::{Stanza, Tool as _};
 use crate::admin::Node;
-use crate::admin::backup_tool::Tool as _;
 use crate::admin::local::login::Login;
-use crate::admin::local::output::{errors_in, listing};
+use crate::admin::local::output::errors_in;
 use crate::admin::local::room;
 use crate::postgres::datadir::wal;
-use crate::postgres::datadir::wal::Segments;
 use crate::postgres::process::archive_worker::{ARCHIVER_ERROR, PUSH_TIMED_OUT};
 use crate::postgres::{blocking, locked};
 use crate::settings::Repository;
 use crate::settings::repository::Server;
-use crate::types::backup::FinishedBackup;
-
-/// The primary's position in the WAL.
-#[derive(Clone, Debug)]
-pub(in crate::admin) struct Position {
-    pub(in crate::admin) system_id: u64,
-    pub(in crate::admin) timeline: u32,
-    pub(in crate::admin) history: Vec<HistoryLine>,
-    pub(in crate::admin) segments: Segments,
-    /// The number of the first segment that may still be waiting for the archiver.
-    pub(in crate::admin) archived_until: u64,
-}
-
-impl Position {
-    /// Returns the primary's branch of `catalogue`, or `None` if the repository does not have this system.
-    pub(in crate::admin) fn branch<'a>(&self, catalogue: &'a Catalogue) -> Option<Branch<'a>> {
-        Some(Branch::with_history(catalogue, catalogue.system(self.system_id)?, self.timeline, self.history.clone()))
-    }
-}
 
 /// The agent's in-memory state for its own repository.
 #[derive(Debug, Default)]
@@ -92,17 +73,6 @@ impl Node {
         locked(&self.own_repository.damaged).clone()
     }
 
-    /// Records in the repository which backups are damaged.
-    pub(in crate::admin) async fn record_damage(&self, tool: &PgBackRest) -> Result<()> {
-        for label in self.damaged_backups() {
-            if tool.catalogue().await?.backup(&label).is_some() {
-                tool.annotate(&label, annotation::DAMAGED, annotation::YES).await?;
-            }
-            locked(&self.own_repository.damaged).remove(&label);
-        }
-        Ok(())
-    }
-
     /// Returns the primary's position. Call it before reading the catalogue, so that the listing has every segment that counts as archived.
     pub(in crate::admin) async fn wal_position(&self) -> Result<Position> {
         let (timeline, lsn) = self.position().await?;
@@ -140,61 +110,6 @@ impl Node {
         self.on_disk(move |places| room::ensure_room(&places.data, bytes)).await.err().map(|error| error.to_string())
     }
 
-    /// Ensures that the stanza accepts this primary's WAL. Returns the catalogue.
-    pub(in crate::admin) async fn prepare_stanza(&self, tool: &PgBackRest, system_id: u64, may_create: bool) -> Result<Catalogue> {
-        let catalogue = self.catalogue(tool).await?;
-        let repository = &tool.repository;
-        let action = match catalogue.systems.last() {
-            Some(current) if current.id == system_id => return Ok(catalogue),
-            None if may_create => "stanza-create",
-            // Creating a new stanza would hide a missing mount.
-            None => bail!("{repository} has no backup.info for {}: {}", repository.stanza, tool.missing_stanza_remedy()),
-            // The coordinator of an upgrade has switched the stanza, and failed before it could switch back.
-            Some(current) if catalogue.system(system_id).is_some() && current.wal.is_empty() => "stanza-upgrade",
-            Some(current) => bail!(
-                "the stanza {} in {repository} belongs to another database system, of PostgreSQL {}. After a manual upgrade, run `{}`; \
-                 otherwise choose another repository",
-                repository.stanza,
-                current.major,
-                tool.display_command("--no-online stanza-upgrade")
-            ),
-        };
-        tool.register(action, &self.places().await.data).await?;
-        self.catalogue(tool).await
-    }
-
-    /// Takes a backup with these `options`, and verifies that the repository has it.
-    pub(in crate::admin) async fn take_backup(
-        &self,
-        tool: &PgBackRest,
-        before: &Catalogue,
-        options: Vec<String>,
-    ) -> Result<FinishedBackup> {
-        // The repository has just responded, so clear the timeout marker. An archiver that still skipped the repository would sleep for
-        // as long as the backup waits for its WAL.
-        let _ = tokio::fs::remove_file(self.postgres.data_dir().join(PUSH_TIMED_OUT)).await;
-        // pgBackRest compares this path with the server's `data_directory`, so use the server's exact spelling.
-        let data_dir = Login::of(&self.postgres).names("SHOW data_directory").await?.concat();
-        let fixed = ["--repo=1", "--no-expire-auto", "--log-level-console=detail", "backup"].map(str::to_owned);
-        let server = [format!("--pg1-path={data_dir}"), format!("--pg1-port={}", self.postgres.target().port)];
-        if let Err(error) = self.back_up(&tool.command(server.into_iter().chain(options).chain(fixed)), false).await {
-            return Err(self.with_archiver_error(error).await);
-        }
-
-        let position = self.wal_position().await?;
-        let after = self.catalogue(tool).await?;
-        let new = after.backups.iter().rfind(|backup| before.backup(&backup.label).is_none());
-        let new = new.context("pgBackRest has reported success, but the repository has no new backup")?;
-        let is_complete = position.branch(&after).is_some_and(|own| own.backups().any(|backup| backup.label == new.label));
-        ensure!(is_complete, "the archive lacks the WAL of the new backup {}; check `archive_command`", new.label);
-        let mut damage = None;
-        if new.has_page_errors {
-            let files = tool.details(&new.label).await.map(|details| details.damaged_files).unwrap_or_default();
-            damage = Some(listing("they are in these files", &files).unwrap_or("pgBackRest names no file".to_owned()));
-        }
-        Ok(FinishedBackup { label: Some(new.label.clone()), damage })
-    }
-
     /// Adds the archiver's error to an archive timeout. With a full or read-only repository, pgBackRest reports only the timeout.
     async fn with_archiver_error(&self, error: anyhow::Error) -> anyhow::Error {
         const ARCHIVE_TIMEOUT: &str = "[082]";
@@ -204,5 +119,81 @@ impl Node {
             }
             _ => error,
         }
+    }
+}
+
+/// pgBackRest, running on the node that owns the repository.
+pub(in crate::admin) struct OwnStanza<'a> {
+    pub(in crate::admin) node: &'a Node,
+    pub(in crate::admin) tool: PgBackRest,
+}
+
+#[async_trait]
+impl Stanza for OwnStanza<'_> {
+    fn repository(&self) -> &Repository {
+        &self.tool.repository
+    }
+
+    fn display_command(&self, args: &str) -> String {
+        self.tool.display_command(args)
+    }
+
+    async fn catalogue(&self) -> Result<Catalogue> {
+        self.node.catalogue(&self.tool).await
+    }
+
+    async fn latest_timeline(&self, own: &Branch<'_>) -> Result<Result<u32, Ambiguous>> {
+        self.node.latest_timeline(&self.tool, own).await
+    }
+
+    async fn ensure_writable(&self) -> Result<()> {
+        self.tool.ensure_writable().await
+    }
+
+    async fn register(&self, action: &str) -> Result<()> {
+        self.tool.register(action, &self.node.places().await.data).await
+    }
+
+    async fn back_up(&self, is_full: bool, annotations: &[(&str, String)]) -> Result<()> {
+        let Self { node, tool } = self;
+        let mut options = Vec::from_iter(annotations.iter().map(|(key, value)| format!("--annotation={key}={value}")));
+        options.push(if is_full { "--type=full" } else { "--type=diff" }.to_owned());
+        // The repository has just responded, so clear the timeout marker. An archiver that still skipped the repository would sleep for
+        // as long as the backup waits for its WAL.
+        let _ = tokio::fs::remove_file(node.postgres.data_dir().join(PUSH_TIMED_OUT)).await;
+        // pgBackRest compares this path with the server's `data_directory`, so use the server's exact spelling.
+        let data_dir = Login::of(&node.postgres).names("SHOW data_directory").await?.concat();
+        let fixed = ["--repo=1", "--no-expire-auto", "--log-level-console=detail", "backup"].map(str::to_owned);
+        let server = [format!("--pg1-path={data_dir}"), format!("--pg1-port={}", node.postgres.target().port)];
+        match node.back_up(&tool.command(server.into_iter().chain(options).chain(fixed)), false).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(node.with_archiver_error(error).await),
+        }
+    }
+
+    async fn damaged_files(&self, label: &str) -> Vec<String> {
+        self.tool.details(label).await.map(|details| details.damaged_files).unwrap_or_default()
+    }
+
+    async fn record_damage(&self) -> Result<()> {
+        for label in self.node.damaged_backups() {
+            if self.tool.catalogue().await?.backup(&label).is_some() {
+                self.tool.annotate(&label, annotation::DAMAGED, annotation::YES).await?;
+            }
+            locked(&self.node.own_repository.damaged).remove(&label);
+        }
+        Ok(())
+    }
+
+    async fn annotate(&self, label: &str, key: &str, value: &str) -> Result<()> {
+        self.tool.annotate(label, key, value).await
+    }
+
+    async fn delete(&self, label: &str) -> Result<()> {
+        self.tool.delete(label).await
+    }
+
+    async fn delete_old_wal(&self, full_count: usize) -> Result<()> {
+        self.tool.delete_old_wal(full_count).await
     }
 }

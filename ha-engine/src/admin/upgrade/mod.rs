@@ -211,9 +211,10 @@ impl Node {
         if !delay.is_ok_and(|delay| delay == ["0"]) {
             return;
         }
-        let mut stall = Stall::new(EARLY_REPLAY_STALL_TIMEOUT);
+        let mut stall = Stall::default();
         while let Ok((Monitor::Standby(standby), _)) = self.postgres.query_monitor(false, Deadline::after(PROGRAM_TIMEOUT)).await {
-            if standby.replayed > checkpoint || standby.replay_paused || stall.has_stalled(standby.replayed) {
+            if standby.replayed > checkpoint || standby.replay_paused || stall.unchanged_for(standby.replayed) >= EARLY_REPLAY_STALL_TIMEOUT
+            {
                 return;
             }
             self.show_replay(standby.replayed, checkpoint);

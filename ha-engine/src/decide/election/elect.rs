@@ -361,8 +361,8 @@ impl<'a> Election<'a> {
         may_have_only_copy && (self.is_recent || node.lacks_store)
     }
 
-    /// Whether a better candidate would defer to `node` if it compared only LSNs, like Patroni, or timeline IDs, like Quorate 0.1.0.
-    pub(crate) fn misleads_older_agents(&self, node: &Node) -> bool {
+    /// Whether a better candidate would defer to `node` if it compared only LSNs, like Patroni.
+    pub(crate) fn misleads_patroni(&self, node: &Node) -> bool {
         self.find(node, Self::would_defer_wrongly).is_some()
     }
 
@@ -373,7 +373,6 @@ impl<'a> Election<'a> {
         if !self.is_listed(other) || self.is_outside_failsafe(other) {
             return false;
         }
-        let has_lower_timeline_id = node.is_forked() && other.timeline < node.timeline;
-        other.position < node.position || has_lower_timeline_id
+        other.position < node.position
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let view = Arc::clone(&c.view);
     let mut election = build_election(c, &view);
     let (me, verdict) = run_election(c, &mut election)?;
-    c.state.timelines.misleads_by_position = election.misleads_older_agents(&me);
+    c.state.timelines.misleads_by_position = election.misleads_patroni(&me);
     if verdict == Verdict::Take
         && let Some(source) = fetch::begin(c, &election, &me)
     {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dcs_core::model::Lsn;
 
+use crate::stall::Stall;
 use crate::types::backlog::Backlog;
 use crate::types::server::WalSender;
 use crate::types::size::size;
@@ -52,31 +53,11 @@ pub(crate) enum Step {
     Refuse(String),
 }
 
-/// The size of a backlog over time. Only a new minimum counts as progress, so a backlog that grows or oscillates ends the wait.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Trend {
-    /// The smallest size so far, and when it was seen.
-    smallest: Option<(u64, Duration)>,
-}
-
-impl Trend {
-    /// Records the `size` at `now`, and returns for how long the backlog has not shrunk.
-    pub(crate) fn observe(&mut self, size: u64, now: Duration) -> Duration {
-        match self.smallest {
-            Some((smallest, since)) if smallest <= size => now.saturating_sub(since),
-            _ => {
-                self.smallest = Some((size, now));
-                Duration::ZERO
-            }
-        }
-    }
-}
-
 #[derive(Debug)]
 struct Consumer {
     sender: WalSender,
     exposure: Exposure,
-    lag: Trend,
+    lag: Stall<u64, Duration>,
     caught_up_at: Option<Duration>,
     replied_at: Option<Duration>,
     is_abandoned: bool,
@@ -110,15 +91,15 @@ pub(crate) struct CatchUp {
     positions: VecDeque<(Duration, Lsn)>,
     /// The consumers, by the PID of their WAL sender.
     consumers: BTreeMap<i32, Consumer>,
-    archive: Trend,
+    archive: Stall<u64, Duration>,
     is_archiver_abandoned: bool,
 }
 
 impl CatchUp {
-    /// Resets the trends. Call it after a pause in sampling, during which the backlogs may have grown legitimately.
+    /// Forgets the stalls. Call it after a pause in sampling, during which the backlogs may have grown legitimately.
     pub(crate) fn resume(&mut self) {
-        self.archive = Trend::default();
-        self.consumers.values_mut().for_each(|consumer| consumer.lag = Trend::default());
+        self.archive = Stall::default();
+        self.consumers.values_mut().for_each(|consumer| consumer.lag = Stall::default());
     }
 
     pub(crate) fn contains(&self, sender: &WalSender) -> bool {
@@ -130,7 +111,7 @@ impl CatchUp {
         let same_slot = self.consumers.values().find(|known| sender.slot.is_some() && known.sender.slot == sender.slot);
         let earlier = same_slot.map(|known| known.sender.pid).and_then(|pid| self.consumers.remove(&pid));
         let fresh =
-            Consumer { sender: sender.clone(), exposure, lag: Trend::default(), caught_up_at: None, replied_at: None, is_abandoned: false };
+            Consumer { sender: sender.clone(), exposure, lag: Stall::default(), caught_up_at: None, replied_at: None, is_abandoned: false };
         self.consumers.insert(sender.pid, earlier.map_or(fresh, |known| Consumer { sender: sender.clone(), ..known }));
     }
 
@@ -155,11 +136,11 @@ impl CatchUp {
                 consumer.sender = sender.clone();
             }
             if consumer.has_caught_up(now) {
-                consumer.lag = Trend::default();
+                consumer.lag = Stall::default();
                 continue;
             }
             let lag = backlog.flushed.saturating_sub(position(&consumer.sender));
-            let is_stalled = consumer.lag.observe(lag, now) >= consumer.limit(now);
+            let is_stalled = consumer.lag.not_shrunk_for(lag, now) >= consumer.limit(now);
             if connected.is_some() && !is_stalled {
                 pending.push(format!("{} is {} behind", consumer.sender.receiver(), size(lag)));
                 continue;
@@ -179,10 +160,10 @@ impl CatchUp {
     /// Whether the stop waits for the archiver. A failing archiver never delays the stop, which may fix it.
     fn awaits_archiver(&mut self, backlog: &Backlog, now: Duration) -> bool {
         if backlog.unarchived <= FILES_IN_FLIGHT || backlog.is_archiver_failing {
-            self.archive = Trend::default();
+            self.archive = Stall::default();
             return false;
         }
-        self.is_archiver_abandoned |= self.archive.observe(backlog.unarchived, now) >= STALL_TIMEOUT;
+        self.is_archiver_abandoned |= self.archive.not_shrunk_for(backlog.unarchived, now) >= STALL_TIMEOUT;
         !self.is_archiver_abandoned
     }
 }

@@ -115,7 +115,7 @@ fn unlisted_members_of_site(c: &Cycle<'_>, request: &FailoverRequest) -> Option<
     (!names.is_empty()).then_some(names)
 }
 
-/// Whether the request names no candidate, and a forked member that runs Patroni or Quorate 0.1.0 has responded. Such a member would take
+/// Whether the request names no candidate, and a forked member that runs Patroni has responded. Such a member would take
 /// the lock by its own rules, but leaves the lock to a named candidate.
 fn must_exclude_forks(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
     let mut unaware =

@@ -110,6 +110,10 @@ pub(super) fn decide(c: &mut Cycle<'_>, plan: &FollowPlan) -> Option<String> {
     if c.paused() || !has_running_leader(c) {
         return None;
     }
+    // Without a position, the probe cannot rule out WAL that only this node has. A fresh clone and rewound data have none.
+    if c.obs.server.monitor.lsn().is_none() && c.state.missing_wal.cloned_with.is_none() {
+        return None;
+    }
     let next = next_clone(c)?;
     let source = CloneSource { methods: next.methods, ..upstream::clone_source(c) };
     let line = c.start(Task::Reinitialize { reason: next.reason, source, follow: plan.clone() });
@@ -120,8 +124,8 @@ pub(super) fn decide(c: &mut Cycle<'_>, plan: &FollowPlan) -> Option<String> {
 fn waits_for_wal(c: &Cycle<'_>) -> bool {
     match &c.obs.server.monitor {
         Monitor::Standby(standby) => !standby.is_streaming() && !standby.replays_own_log,
-        // A fresh clone may need WAL before it accepts connections.
-        _ => c.obs.server.state.is_starting() && c.state.missing_wal.cloned_with.is_some(),
+        // A standby that is not consistent yet needs WAL before it accepts connections.
+        _ => c.obs.server.state.is_starting(),
     }
 }
 

@@ -143,7 +143,7 @@ pub(crate) struct Timelines {
     pub(crate) highest_seen: Option<Timeline>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
-    /// Whether the lock is free and a better candidate would defer to this node if it compared only LSNs or timeline IDs.
+    /// Whether the lock is free and a better candidate would defer to this node if it compared only LSNs.
     pub(crate) misleads_by_position: bool,
     /// Whether this server has been a standby since the node last held the lock. If it is a primary now, an operator has promoted it.
     pub(crate) is_follower: bool,

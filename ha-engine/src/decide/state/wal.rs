@@ -94,7 +94,7 @@ pub(crate) struct MissingWal {
     pub(crate) segment: Option<(String, Moment)>,
     /// The methods of the clone in progress.
     pub(crate) cloning_with: Vec<ReplicaMethod>,
-    /// The clone methods that created the data. Set until this standby has caught up once.
+    /// The clone methods that created the data, or none after a rewind. Set until this standby has caught up once.
     pub(crate) cloned_with: Option<Vec<ReplicaMethod>>,
     /// Whether this node claims its turn for an automatic reinitialization.
     pub(crate) claims_turn: bool,

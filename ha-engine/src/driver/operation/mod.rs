@@ -12,6 +12,7 @@ use dcs_core::{Deadline, Error};
 use tokio::sync::watch;
 
 use super::Engine;
+use super::handle::ReinitializeRefusal;
 use super::step_down::{self, Cause, StepDown};
 use crate::decide::events::Event;
 use crate::types::observation::TaskKind;
@@ -105,14 +106,14 @@ impl Engine {
     }
 
     /// Hands a request to reinitialize a parked node to the operation's task. Returns the reason if it is refused.
-    pub(super) fn reinitialize_suspended(&self) -> Option<String> {
+    pub(super) fn reinitialize_suspended(&self) -> Option<ReinitializeRefusal> {
         if self.is_parked() && !self.operation.gate.borrow().has_task {
-            return Some(
+            return Some(ReinitializeRefusal::Other(
                 "this program cannot set former data aside: stop it, and move the data directory and its `.cutover` file away".into(),
-            );
+            ));
         }
         if !self.is_parked() || self.operation.gate.borrow().record.active().is_some() {
-            return Some(format!("{TASK} already in progress"));
+            return Some(ReinitializeRefusal::Busy(TASK.to_owned()));
         }
         change_gate(&self.operation.gate, |gate| gate.reinitialize = true);
         None

@@ -48,11 +48,9 @@ impl Engine {
         if matches!(server.data_dir, DataDir::Empty | DataDir::HalfCopy) {
             return true;
         }
-        if server.system_id.is_none_or(|own| own.as_str() != cutover.data.system_id) {
-            return false;
-        }
-        if cutover.former_system_id != cutover.data.system_id {
-            return true;
+        let Some(system_id) = &server.system_id else { return false };
+        if let Some(is_current) = cutover.has_installed(system_id.as_str()) {
+            return is_current;
         }
         let Ok(control) = self.postgres.control_data(self.short_write()).await else { return false };
         let Some(Timeline(timeline)) = control.checkpoint_timeline.max(control.minimum_recovery_timeline) else { return false };

@@ -113,7 +113,7 @@ impl Preparer {
     pub(crate) async fn flush(&mut self, status: &mut Status) -> bool {
         let postgres = &self.consumers.postgres;
         let mut checkpoint = pin!(postgres.flush_buffers(None));
-        let mut stall = Stall::new(self.stall_limit);
+        let mut stall = Stall::default();
         let mut first = None;
         self.has_flushed = true;
         loop {
@@ -122,7 +122,7 @@ impl Preparer {
             }
             let reading = postgres.checkpoint_progress().await;
             // If the port cannot measure progress, a stall cannot be detected.
-            if reading.is_some() && stall.has_stalled(reading) {
+            if reading.is_some() && stall.unchanged_for(reading) >= self.stall_limit {
                 tracing::warn!("the checkpoint has made no progress for {} s: no longer waiting for it", self.stall_limit.as_secs());
                 return false;
             }

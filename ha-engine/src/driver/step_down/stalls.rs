@@ -103,7 +103,7 @@ pub(super) async fn end_blocking_senders(
                     findings.send_modify(|findings| findings.slots_in_use.extend(sender.slot.clone().filter(|_| sender.is_logical)));
                     let since = Instant::now();
                     let exposure = consumers.exposure(sender).await;
-                    entry.insert(WatchedSender { exposure, since, progress: Stall::new(SENDER_STALL_TIMEOUT), is_terminated: false })
+                    entry.insert(WatchedSender { exposure, since, progress: Stall::default(), is_terminated: false })
                 }
             };
             let blocking =
@@ -137,28 +137,25 @@ pub(super) fn is_only_checkpoint_left(state: StepDown, work: ShutdownWork) -> bo
 }
 
 /// Distinguishes a hung archiver from a slow one. Killing a command in the middle of a copy would leave a truncated file in the archive.
+#[derive(Default)]
 pub(super) struct ArchiverWatch(Stall<(usize, u64)>);
 
 impl ArchiverWatch {
-    pub(super) const fn new() -> Self {
-        Self(Stall::new(ARCHIVER_STALL_TIMEOUT))
-    }
-
     /// Whether only the archiver is left, and it has neither finished a file nor written data for too long.
     pub(super) fn is_hung(&mut self, work: ShutdownWork) -> bool {
         let Some(files) = work.unarchived else { return false };
         if !work.is_checkpointed || work.has_senders {
             return false;
         }
-        self.0.has_stalled((files, work.archiver_output))
+        self.0.unchanged_for((files, work.archiver_output)) >= ARCHIVER_STALL_TIMEOUT
     }
 }
 
 impl Executor {
     /// Sends [`Event::AbortShutdown`] once the rest of the shutdown is not worth waiting for.
     pub(super) async fn abort_when(self, abort: Abort, state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
-        let mut archiver = ArchiverWatch::new();
-        let mut shutdown = Stall::new(SHUTDOWN_STALL_TIMEOUT);
+        let mut archiver = ArchiverWatch::default();
+        let mut shutdown = Stall::default();
         loop {
             sleep(SHUTDOWN_POLL_INTERVAL).await;
             let Some(work) = self.postgres.shutdown_work().await else { continue };
@@ -169,7 +166,7 @@ impl Executor {
                 Abort::StalledArchiver => archiver.is_hung(work),
                 Abort::StalledShutdown => {
                     let senders = self.postgres.blocking_wal_senders().await;
-                    shutdown.has_stalled((work, senders, self.postgres.checkpoint_progress().await))
+                    shutdown.unchanged_for((work, senders, self.postgres.checkpoint_progress().await)) >= SHUTDOWN_STALL_TIMEOUT
                 }
             };
             if !is_due || (abort == Abort::OnceReplaced && !self.has_been_replaced().await) {

@@ -18,11 +18,11 @@ use super::{Executor, Order};
 use crate::cancel::Cancel;
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
-use crate::decide::operator::catch_up::Trend;
 use crate::decide::operator::switchover::{self, Phase, Progress, Step};
 use crate::decide::role::handover;
 use crate::driver::polling::{PEER_TIMEOUT, Polling};
 use crate::ports::ProbeRound;
+use crate::stall::Stall;
 use crate::types::observation::Monitor;
 use crate::types::server::ShutdownPosition;
 use crate::types::sync_sample::SyncSample;
@@ -256,7 +256,7 @@ impl Search {
         let successors = self.successors();
         let mut polling = Polling::new(&*self.node.peers, &successors.targets);
         let mut has_switched = false;
-        let mut trend = Trend::default();
+        let mut stall = Stall::default();
         while !self.cancel.is_cancelled() {
             let reports = polling.next().await;
             let waited = self.node.clock.now().saturating_since(began);
@@ -265,7 +265,7 @@ impl Search {
                 progress.replay = Some(self.replay_positions(&successors).await);
             }
             if let Some(lag) = switchover::lag(phase, &successors, &progress) {
-                progress.stalled = trend.observe(lag, waited);
+                progress.stalled = stall.not_shrunk_for(lag, waited);
                 if let Some(status) = status.as_mut().filter(|_| waited >= SLOW_THRESHOLD / 2) {
                     status.show(format!("the candidate is {} behind", crate::size(lag)));
                 }

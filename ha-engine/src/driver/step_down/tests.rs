@@ -164,7 +164,7 @@ fn wal_sender_timeout_depends_on_progress_and_exposure() {
 
 /// Returns the second at which the archiver counts as hung, or `None` if it does not within ten minutes.
 async fn hung_after(work_at: impl Fn(usize) -> ShutdownWork) -> Option<usize> {
-    let mut watch = ArchiverWatch::new();
+    let mut watch = ArchiverWatch::default();
     for second in 0..600 {
         if watch.is_hung(work_at(second)) {
             return Some(second);

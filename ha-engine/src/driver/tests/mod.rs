@@ -459,7 +459,7 @@ async fn reinitialize_rebuilds_replica_and_refuses_leader() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.three_nodes().await;
     assert_eq!(
-        a.handle.reinitialize(false, false).await.expect("the engine runs").as_deref(),
+        a.handle.reinitialize(false, false).await.expect("the engine runs").map(|refusal| refusal.to_string()).as_deref(),
         Some("I am the leader, can not reinitialize")
     );
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);

@@ -135,7 +135,7 @@ async fn forced_reinitialize_cancels_running_clone() {
     assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(5), "b is being copied", || !cluster.world.server("b").running).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let refused = b.handle.reinitialize(false, false).await.expect("the engine runs");
+    let refused = b.handle.reinitialize(false, false).await.expect("the engine runs").map(|refusal| refusal.to_string());
     assert_eq!(refused.as_deref(), Some("reinitialize already in progress"));
     cluster.world.change("b", |server| server.copy_takes = Duration::ZERO);
     assert_eq!(b.handle.reinitialize(true, false).await.expect("the engine runs"), None);

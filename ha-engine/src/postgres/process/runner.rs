@@ -23,6 +23,7 @@ use super::processes;
 use super::recent_lines::RecentLines;
 use crate::cancel::Cancel;
 use crate::settings::Secret;
+use crate::stall::Stall;
 
 /// How long a program has to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(10);
@@ -317,15 +318,13 @@ impl fmt::Display for Program {
 async fn stalled(pid: Option<i32>, stall_timeout: Option<Duration>) -> Duration {
     let (Some(pid), Some(stall_timeout)) = (pid, stall_timeout) else { return std::future::pending().await };
     let poll_interval = (stall_timeout / POLLS_PER_TIMEOUT).max(MIN_POLL_INTERVAL);
-    let mut last = None;
-    let mut unchanged_since = tokio::time::Instant::now();
+    let mut stall = Stall::default();
     loop {
         let Ok(now) = tokio::task::spawn_blocking(move || processes::io_bytes_of_tree(pid)).await else {
             return std::future::pending().await;
         };
-        if now.is_none() || now != last {
-            (last, unchanged_since) = (now, tokio::time::Instant::now());
-        } else if unchanged_since.elapsed() >= stall_timeout {
+        let is_known = now.is_some();
+        if stall.unchanged_for(now) >= stall_timeout && is_known {
             return stall_timeout;
         }
         tokio::time::sleep(poll_interval).await;

@@ -1,4 +1,4 @@
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::ctl::testing::view;
@@ -12,7 +12,8 @@ fn status(state: &str, role: &str) -> Value {
 
 fn observed(keys: &[(&str, &str)], statuses: [Value; 3]) -> Observed {
     let common = [("initialize", SYSTEM_ID), ("members/a", "{}"), ("members/b", "{}"), ("members/c", "{}")];
-    let statuses = ["a", "b", "c"].map(str::to_owned).into_iter().zip(statuses).collect();
+    let statuses =
+        ["a", "b", "c"].map(str::to_owned).into_iter().zip(statuses.map(|status| serde_json::from_value(status).unwrap())).collect();
     Observed { view: view(&[&common, keys].concat()), statuses, operation: None }
 }
 
@@ -29,7 +30,7 @@ fn stopped(keys: &[(&str, &str)]) -> Observed {
 
 impl Observed {
     fn with(mut self, name: &str, status: Value) -> Self {
-        self.statuses.insert(name.to_owned(), status);
+        self.statuses.insert(name.to_owned(), serde_json::from_value(status).unwrap());
         self
     }
 

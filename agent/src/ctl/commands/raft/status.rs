@@ -15,7 +15,7 @@ use crate::ctl::context::Context;
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
 use crate::format::python;
-use crate::format::raft_json::{log_entries, status_json};
+use crate::format::raft;
 
 /// Timeout for polling all nodes.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ fn render(view: &View, best: &Status, shown: Shown) -> String {
 /// Returns the full status of every polled node as JSON.
 fn full_status(view: &View) -> Value {
     let node_json = |node: &Seen| match &node.status {
-        Ok(status) => status_json(status),
+        Ok(status) => json!(raft::Node::from(status)),
         Err(problem) => json!({ "address": node.address, "problem": problem }),
     };
     Value::Array(view.nodes.iter().map(node_json).collect())
@@ -168,7 +168,7 @@ fn syncobj(view: &View, status: &Status) -> String {
     put("last_applied".into(), status.applied.to_string());
     put("leader".into(), status.leader.clone().unwrap_or_else(|| "None".to_owned()));
     put("leader_commit_idx".into(), leader_commit.to_string());
-    put("log_len".into(), log_entries(status).to_string());
+    put("log_len".into(), raft::Node::from(status).log_entries.to_string());
     put("raft_term".into(), status.term.to_string());
     put("revision".into(), status.version.clone());
     put("self".into(), status.address.clone());

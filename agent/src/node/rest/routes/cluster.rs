@@ -4,7 +4,7 @@ use dcs_core::model::ClusterView;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::format::cluster_json::cluster_json;
+use crate::format::cluster::Cluster;
 use crate::node::rest::app::App;
 use crate::node::rest::reply::Reply;
 
@@ -13,9 +13,8 @@ pub(super) async fn cluster(app: &App) -> Reply {
         Ok(view) => view,
         Err(reply) => return reply,
     };
-    let mut cluster = cluster_json(&view, app.modes(&view));
-    cluster.insert("scope".to_owned(), app.handle.snapshot().settings.scope.clone().into());
-    Reply::json(StatusCode::OK, &Value::Object(cluster))
+    let scope = Some(app.handle.snapshot().settings.scope.clone());
+    Reply::json(StatusCode::OK, &Cluster { scope, ..Cluster::of(&view, app.modes(&view)) })
 }
 
 pub(super) async fn history(app: &App) -> Reply {

@@ -1,14 +1,12 @@
 //! `GET /journal`: this node's decisions and their reasons.
 
 use dcs_core::codec::{ScheduleError, parse_schedule};
-use ha_engine::decide::journal::Candidate;
-use ha_engine::journal::{CAPACITY, Entry};
+use ha_engine::journal::CAPACITY;
 use http::StatusCode;
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
 
+use crate::format::journal::{Entry, Journal};
 use crate::node::rest::app::App;
-use crate::node::rest::dto::health_json;
 use crate::node::rest::query::Query;
 use crate::node::rest::reply::Reply;
 
@@ -22,27 +20,23 @@ pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
     };
     let snapshot = app.handle.snapshot();
     let journal = &snapshot.journal;
-    let mut entries: Vec<Value> = journal
+    let mut entries: Vec<Entry> = journal
         .entries()
         .rev()
         .filter(|entry| filter.since.is_none_or(|since| entry.last >= since))
         .take(filter.limit)
-        .map(entry_json)
+        .map(Entry::from)
         .collect();
     entries.reverse();
-    let members: Map<String, Value> =
-        app.handle.known_members().into_iter().map(|member| (member.name.to_string(), member.api_url.into())).collect();
-    Reply::json(
-        StatusCode::OK,
-        &json!({
-            "name": app.handle.me.as_str(),
-            "scope": snapshot.settings.scope,
-            "forgotten": journal.forgotten(),
-            "entries": entries,
-            "health": health_json(&app.handle.health()),
-            "members": members,
-        }),
-    )
+    let body = Journal {
+        name: app.handle.me.to_string(),
+        scope: snapshot.settings.scope.clone(),
+        forgotten: journal.forgotten(),
+        entries,
+        health: (&app.handle.health()).into(),
+        members: app.handle.known_members().into_iter().map(|member| (member.name.to_string(), member.api_url)).collect(),
+    };
+    Reply::json(StatusCode::OK, &body)
 }
 
 /// The query parameters.
@@ -71,30 +65,6 @@ impl Filter {
         };
         Ok(Self { since, limit })
     }
-}
-
-fn entry_json(entry: &Entry) -> Value {
-    let record = &entry.record;
-    let facts: Map<String, Value> = record.facts.iter().map(|fact| (fact.name.to_owned(), fact.value.clone().into())).collect();
-    json!({
-        "number": entry.number,
-        "time": format!("{:.3}", entry.first),
-        "last_time": format!("{:.3}", entry.last),
-        "count": entry.count,
-        "rule": record.rule.name(),
-        "outcome": record.rule.outcome().as_str(),
-        "what": record.what,
-        "facts": facts,
-        "candidates": record.candidates.iter().map(candidate).collect::<Vec<_>>(),
-    })
-}
-
-fn candidate(candidate: &Candidate) -> Value {
-    let mut object =
-        Map::from_iter([("member".to_owned(), candidate.member.as_str().into()), ("reason".to_owned(), candidate.reason.clone().into())]);
-    object.extend(candidate.position.map(|position| ("position".to_owned(), position.to_string().into())));
-    object.extend(candidate.timeline.map(|timeline| ("timeline".to_owned(), timeline.0.into())));
-    Value::Object(object)
 }
 
 #[cfg(test)]

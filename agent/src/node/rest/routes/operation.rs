@@ -7,8 +7,9 @@ use ha_engine::admin::{Operator, Refusal};
 use http::{HeaderMap, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use crate::format::error_kind::ErrorKind;
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
 use crate::node::rest::host::Host;
@@ -61,13 +62,14 @@ fn parse<T: DeserializeOwned>(body: Value) -> Result<T, Reply> {
 }
 
 fn respond(outcome: Result<impl Serialize, Refusal>) -> Result<Reply, Reply> {
-    outcome.map(|value| Reply::json(StatusCode::OK, &json!(value))).map_err(refuse)
+    outcome.map(|value| Reply::json(StatusCode::OK, &value)).map_err(refuse)
 }
 
 fn refuse(refusal: Refusal) -> Reply {
     let status = match refusal {
         Refusal::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
         Refusal::Conflict(_) => StatusCode::CONFLICT,
+        Refusal::Busy(reason) => return Reply::plain(StatusCode::CONFLICT, reason).with_kind(ErrorKind::Busy),
         Refusal::Denied => StatusCode::FORBIDDEN,
         _ => {
             tracing::warn!("A REST API request failed: {refusal}");

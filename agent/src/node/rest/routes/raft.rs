@@ -1,8 +1,9 @@
 //! `GET /raft`: the status of this agent's embedded Raft node.
 
 use http::StatusCode;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use crate::format::raft::Node;
 use crate::node::rest::app::App;
 use crate::node::rest::reply::Reply;
 
@@ -19,13 +20,11 @@ pub(super) async fn get(app: &App) -> Reply {
 }
 
 /// Returns the status of the Raft node, or `None` if this agent has none.
-pub(super) async fn status(app: &App) -> Option<Result<Value, String>> {
+pub(super) async fn status(app: &App) -> Option<Result<Node, String>> {
     match &app.raft {
         None => None,
         #[cfg(feature = "raft")]
-        Some(node) => {
-            Some(node.status(dcs_core::Deadline::after(STATUS_TIMEOUT)).await.map(|status| crate::format::raft_json::status_json(&status)))
-        }
+        Some(node) => Some(node.status(dcs_core::Deadline::after(STATUS_TIMEOUT)).await.map(|status| Node::from(&status))),
         #[cfg(not(feature = "raft"))]
         Some(node) => match *node {},
     }

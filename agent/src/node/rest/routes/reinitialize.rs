@@ -1,9 +1,11 @@
 //! `POST /reinitialize`.
 
 use axum::body::Body;
+use ha_engine::ReinitializeRefusal;
 use ha_engine::settings::values::bool_word;
 use http::{HeaderMap, StatusCode};
 
+use crate::format::error_kind::ErrorKind;
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
 use crate::node::rest::reply::Reply;
@@ -17,7 +19,12 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     // Patroni's documentation uses `from-leader`, and its code uses `from_leader`.
     match app.handle.reinitialize(wants(&["force"]), wants(&["from_leader", "from-leader"])).await {
         Ok(None) => Reply::text(StatusCode::OK, "reinitialize started"),
-        Ok(Some(refusal)) => Reply::text(StatusCode::SERVICE_UNAVAILABLE, refusal),
+        Ok(Some(refusal)) => Reply::text(StatusCode::SERVICE_UNAVAILABLE, refusal.to_string()).with_kind(match refusal {
+            ReinitializeRefusal::NoLeader => ErrorKind::NoLeader,
+            ReinitializeRefusal::IsLeader => ErrorKind::IsLeader,
+            ReinitializeRefusal::Busy(_) => ErrorKind::Busy,
+            ReinitializeRefusal::Other(_) => ErrorKind::Failed,
+        }),
         Err(ha_engine::EngineGone) => app.engine_gone(),
     }
 }

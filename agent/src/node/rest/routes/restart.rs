@@ -10,6 +10,7 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value};
 
 use super::switchover::parse_time;
+use crate::format::error_kind::ErrorKind;
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
 use crate::node::rest::reply::Reply;
@@ -24,7 +25,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         Err(reply) => return reply,
     };
     if app.modes(&view).pause && request.contains_key("schedule") {
-        return Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "Can't schedule restart in the paused state");
+        return Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "Can't schedule restart in the paused state").with_kind(ErrorKind::Paused);
     }
     let parsed = match ParsedRestart::parse(&request, app.handle.clock().wall()) {
         Ok(parsed) => parsed,
@@ -33,7 +34,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     match parsed.at {
         Some(at) => match app.handle.schedule_restart(at, parsed.filters).await {
             Ok(true) => Reply::text(StatusCode::ACCEPTED, "Restart scheduled"),
-            Ok(false) => Reply::text(StatusCode::CONFLICT, "Another restart is already scheduled"),
+            Ok(false) => Reply::text(StatusCode::CONFLICT, "Another restart is already scheduled").with_kind(ErrorKind::Busy),
             Err(ha_engine::EngineGone) => app.engine_gone(),
         },
         None => match app.handle.restart(parsed.request).await {
@@ -54,10 +55,10 @@ fn outcome_reply(app: &App, result: RestartAnswer) -> Reply {
     let refused = |text: &str| Reply::text(StatusCode::SERVICE_UNAVAILABLE, text);
     match result {
         RestartAnswer::Restarted => Reply::text(StatusCode::OK, success_message(app)),
-        RestartAnswer::ConditionsNotMet => refused("restart conditions are not satisfied"),
-        RestartAnswer::Busy(task) => refused(&format!("{task} already in progress")),
+        RestartAnswer::ConditionsNotMet => refused("restart conditions are not satisfied").with_kind(ErrorKind::ConditionsNotMet),
+        RestartAnswer::Busy(task) => refused(&format!("{task} already in progress")).with_kind(ErrorKind::Busy),
         RestartAnswer::StaysOut(reason) => refused(reason),
-        RestartAnswer::StillStarting => refused("postgres is still starting"),
+        RestartAnswer::StillStarting => refused("postgres is still starting").with_kind(ErrorKind::Unfinished),
         RestartAnswer::Failed => refused("restart failed"),
     }
 }

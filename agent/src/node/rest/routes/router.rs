@@ -8,9 +8,9 @@ use dcs_core::model::{Role, ServerState};
 use ha_engine::health::Level;
 use ha_engine::routers::HEARTBEAT;
 use http::{HeaderMap, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::format::router_json::{HoldRequest, Reads, Report, RouterRequest};
+use crate::format::router::{HoldRequest, Reads, Report, RouterRequest};
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
 use crate::node::rest::cache;
@@ -56,7 +56,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         }
         let report = report(app, readable);
         if deadline.has_passed() || !call.seen.is_some_and(|seen| seen.matches(&report)) {
-            return Reply::json(StatusCode::OK, &json!(report));
+            return Reply::json(StatusCode::OK, &report);
         }
         tokio::select! {
             () = notice => {}

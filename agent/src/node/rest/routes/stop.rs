@@ -5,6 +5,7 @@ use ha_engine::StopError;
 use http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
+use crate::format::error_kind::ErrorKind;
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
 use crate::node::rest::reply::Reply;
@@ -29,6 +30,10 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     }
     match app.handle.stop_postgres().await {
         Ok(()) => Reply::plain(StatusCode::OK, "stopped".to_owned()),
+        // In maintenance mode, only a running task refuses the stop.
+        Err(StopError::Refused(reason)) if app.handle.snapshot().is_paused() => {
+            Reply::plain(StatusCode::CONFLICT, reason).with_kind(ErrorKind::Busy)
+        }
         Err(StopError::Refused(reason)) => Reply::plain(StatusCode::CONFLICT, reason),
         Err(error) => Reply::plain(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }

@@ -28,7 +28,8 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value};
 
 use self::watch::Outcome;
-use crate::format::cluster_json::Modes;
+use crate::format::cluster::Modes;
+use crate::format::error_kind::ErrorKind;
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
 use crate::node::rest::reply::Reply;
@@ -49,11 +50,16 @@ struct Obstacle {
     problem: String,
     /// Why each candidate cannot take over, for the journal.
     candidates: Vec<Candidate>,
+    kind: ErrorKind,
 }
 
-impl From<String> for Obstacle {
-    fn from(problem: String) -> Self {
-        Self { problem, candidates: Vec::new() }
+impl Obstacle {
+    fn new(kind: ErrorKind, problem: impl Into<String>) -> Self {
+        Self { problem: problem.into(), candidates: Vec::new(), kind }
+    }
+
+    fn no_candidate(problem: impl Into<String>) -> Self {
+        Self::new(ErrorKind::NoCandidate, problem)
     }
 }
 
@@ -120,28 +126,25 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
     let names = (body_fields.leader.clone(), body_fields.candidate.clone());
     let (kind, request) = match body_fields.check(kind, modes, app.handle.clock().wall()) {
         Ok(checked) => checked,
-        Err((status, problem)) => {
-            record_refusal(app, kind, &names, problem.clone().into()).await;
-            return Reply::text(status, problem);
-        }
+        Err((status, obstacle)) => return refuse(app, kind, &names, status, obstacle).await,
     };
     // A named candidate takes precedence over `site`.
     let site = body.get("site").filter(|site| is_set(site) && request.candidate.is_none()).map(text);
     let possible = match &site {
         Some(site) if !view.members.iter().any(|member| member.record.site() == Some(site)) => {
-            Err(format!("{} is not possible: site {site} has no members", kind.name()).into())
+            Err(Obstacle::no_candidate(format!("{} is not possible: site {site} has no members", kind.name())))
         }
         // The request may have waited in the socket of a frozen leader. Executing it after the takeover would change the leader again.
         _ if kind == Kind::Failover && believed_to_lead && view.leader_name().is_some_and(|leader| *leader != app.handle.me) => {
-            Err(format!("failover is not possible: leader name does not match, {} has taken over", name_or_none(view.leader_name())).into())
+            let problem =
+                format!("failover is not possible: leader name does not match, {} has taken over", name_or_none(view.leader_name()));
+            Err(Obstacle::new(ErrorKind::NotLeader, problem))
         }
         _ if request.scheduled_at.is_some() => Ok(()),
         _ => is_possible(app, &view, modes, kind, &request, site.as_deref()).await,
     };
     if let Err(obstacle) = possible {
-        let problem = obstacle.problem.clone();
-        record_refusal(app, kind, &names, obstacle).await;
-        return Reply::text(StatusCode::PRECONDITION_FAILED, problem);
+        return refuse(app, kind, &names, StatusCode::PRECONDITION_FAILED, obstacle).await;
     }
     let refused_before = last_refusal(app);
     let written = match &site {
@@ -168,7 +171,8 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
         return Reply::text(StatusCode::PRECONDITION_FAILED, refusal.record.what);
     }
     let (status, sentence) = outcome.to_response(kind, request.candidate.as_ref());
-    Reply::text(status, sentence)
+    let reply = Reply::text(status, sentence);
+    if matches!(outcome, Outcome::Unknown(_)) { reply.with_kind(ErrorKind::Unfinished) } else { reply }
 }
 
 /// Returns the journal entry of the last switchover that this node, as the leader, cancelled to avoid losing commits.
@@ -177,19 +181,27 @@ fn last_refusal(app: &App) -> Option<Entry> {
     app.handle.snapshot().journal.entries().filter(|entry| has_reason(&entry.record)).max_by_key(|entry| entry.last).cloned()
 }
 
-/// Records a rejected request in this node's journal, because the leader never sees it.
-async fn record_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<MemberName>, Option<MemberName>), obstacle: Obstacle) {
+/// Rejects a request, and records that in this node's journal, because the leader never sees it.
+async fn refuse(
+    app: &App,
+    kind: Kind,
+    (leader, candidate): &(Option<MemberName>, Option<MemberName>),
+    status: StatusCode,
+    obstacle: Obstacle,
+) -> Reply {
+    let reply = Reply::text(status, &obstacle.problem).with_kind(obstacle.kind);
     let what = format!("rejected a {} request: {}", kind.name(), obstacle.problem);
     let record = Record::new(Rule::RequestRefused, what).fact_if("leader", leader.as_ref()).fact_if("candidate", candidate.as_ref());
     let record = record.with_candidates(obstacle.candidates);
     app.handle.note(record.clone());
     if record.candidates.is_empty() {
-        return;
+        return reply;
     }
     let mut snapshots = app.handle.subscribe();
     let has_record =
         |entry: &Entry| entry.record.candidates == record.candidates && entry.last >= app.handle.clock().wall() - JOURNAL_TIMEOUT;
     let _ = tokio::time::timeout(JOURNAL_TIMEOUT, snapshots.wait_for(|snapshot| snapshot.journal.entries().any(has_record))).await;
+    reply
 }
 
 impl Outcome {
@@ -253,25 +265,27 @@ impl RequestBody {
     }
 
     /// Runs the checks that need no member status. A failover that names a leader becomes a switchover.
-    fn check(self, kind: Kind, modes: Modes, now: jiff::Timestamp) -> Result<(Kind, FailoverRequest), Refusal> {
-        let bad = |problem: &str| Err((StatusCode::BAD_REQUEST, problem.to_owned()));
+    fn check(self, kind: Kind, modes: Modes, now: jiff::Timestamp) -> Result<(Kind, FailoverRequest), (StatusCode, Obstacle)> {
+        let bad = |kind, problem: &str| Err((StatusCode::BAD_REQUEST, Obstacle::new(kind, problem)));
         match kind {
             Kind::Failover if self.candidate.is_none() => {
-                return bad("Failover could be performed only to a specific candidate");
+                return bad(ErrorKind::Invalid, "Failover could be performed only to a specific candidate");
             }
             Kind::Switchover if self.leader.is_none() => {
-                return bad("Switchover could be performed only from a specific leader");
+                return bad(ErrorKind::Invalid, "Switchover could be performed only from a specific leader");
             }
             Kind::Failover | Kind::Switchover => {}
         }
         let scheduled_at = match &self.scheduled_at {
-            Some(_) if kind == Kind::Failover => return bad("Failover can't be scheduled"),
-            Some(_) if modes.pause => return bad("Can't schedule switchover in the paused state"),
-            Some(time) => Some(parse_time(time, kind.name(), now)?),
+            Some(_) if kind == Kind::Failover => return bad(ErrorKind::Invalid, "Failover can't be scheduled"),
+            Some(_) if modes.pause => return bad(ErrorKind::Paused, "Can't schedule switchover in the paused state"),
+            Some(time) => {
+                Some(parse_time(time, kind.name(), now).map_err(|(status, problem)| (status, Obstacle::new(ErrorKind::Invalid, problem)))?)
+            }
             None => None,
         };
         if modes.pause && self.candidate.is_none() {
-            return bad("Switchover is possible only to a specific candidate in a paused state");
+            return bad(ErrorKind::Paused, "Switchover is possible only to a specific candidate in a paused state");
         }
         let kind = if kind == Kind::Failover && self.leader.is_some() {
             tracing::warn!("received failover request with leader specified - performing switchover instead");
@@ -280,7 +294,7 @@ impl RequestBody {
             kind
         };
         if self.leader == self.candidate {
-            return bad("Switchover target and source are the same");
+            return bad(ErrorKind::IsLeader, "Switchover target and source are the same");
         }
         Ok((kind, FailoverRequest { leader: self.leader, candidate: self.candidate, scheduled_at }))
     }
@@ -328,7 +342,7 @@ async fn is_possible(
         let Some(candidate) = rejected else { return Ok(()) };
         candidates.push(candidate);
     }
-    Err(Obstacle { problem: format!("{} is not possible: no good candidates have been found", kind.name()), candidates })
+    Err(Obstacle { candidates, ..Obstacle::no_candidate(format!("{} is not possible: no good candidates have been found", kind.name())) })
 }
 
 /// Polls `target`. Returns it with the reason why it cannot take over, or `None` if it can.
@@ -341,19 +355,19 @@ async fn poll_candidate(app: &App, view: &ClusterView, target: PeerTarget, deadl
 }
 
 /// Returns the members that `request` allows to become leader.
-fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &FailoverRequest) -> Result<Vec<&'a Member>, String> {
+fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &FailoverRequest) -> Result<Vec<&'a Member>, Obstacle> {
     let leader = view.leader_name();
     if request.leader.is_some() && request.leader.as_ref() != leader {
-        return Err("leader name does not match".to_owned());
+        return Err(Obstacle::new(ErrorKind::NotLeader, "leader name does not match"));
     }
     let named_standbys = modes.synchronous_mode == SyncMode::On;
     if let Some(candidate) = &request.candidate {
         // An asynchronous standby is acceptable unless it is tagged `nosync`: the leader makes it synchronous first.
         let may_be_synchronous = view.member(candidate).is_some_and(|member| !member.record.tags.nosync());
         if kind == Kind::Switchover && named_standbys && !view.sync.lists(candidate) && !may_be_synchronous {
-            return Err("candidate name does not match with sync_standby".to_owned());
+            return Err(Obstacle::no_candidate("candidate name does not match with sync_standby"));
         }
-        return view.member(candidate).map(|member| vec![member]).ok_or_else(|| "candidate does not exists".to_owned());
+        return view.member(candidate).map(|member| vec![member]).ok_or_else(|| Obstacle::no_candidate("candidate does not exists"));
     }
     let found: Vec<&Member> = if named_standbys {
         view.members.iter().filter(|member| view.sync.lists(&member.name)).collect()
@@ -364,11 +378,11 @@ fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &Fai
     if !found.is_empty() {
         return Ok(found);
     }
-    Err(if named_standbys {
+    Err(Obstacle::no_candidate(if named_standbys {
         format!("{} is not possible: can not find sync_standby", kind.name())
     } else {
         format!("{} is not possible: cluster does not have members except leader", kind.name())
-    })
+    }))
 }
 
 #[cfg(test)]

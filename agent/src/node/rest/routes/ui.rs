@@ -13,8 +13,11 @@ use serde_json::{Map, Value, json};
 
 use super::{cluster, raft};
 use crate::client::http::endpoint_url;
-use crate::format::bounded;
-use crate::format::cluster_json::cluster_json;
+use crate::format::cluster::Cluster;
+use crate::format::journal::Journal;
+use crate::format::lenient;
+use crate::format::raft::Peer;
+use crate::format::status::Status;
 use crate::node::check;
 use crate::node::rest::app::App;
 use crate::node::rest::host::Host;
@@ -60,28 +63,28 @@ pub(super) async fn get(app: &App, host: &Host, path: &str) -> Reply {
 async fn state(app: &App, host: &Host) -> Value {
     let members = app.handle.known_members();
     let (statuses, raft) = tokio::join!(check::statuses(&members, |url| host.get(url)), raft::status(app));
-    let member = |(name, status): &(dcs_core::model::MemberName, Result<Value, String>)| {
+    let member = |(name, status): &(dcs_core::model::MemberName, Result<Status, String>)| {
         (name.to_string(), json!({"status": status.as_ref().ok(), "error": status.as_ref().err()}))
     };
     let snapshot = app.handle.snapshot();
-    let raft = raft.map(|status| status.unwrap_or_else(|problem| json!({ "problem": problem })));
+    let peers = raft.as_ref().and_then(|node| node.as_ref().ok()).map_or(&[][..], |node| &node.peers);
     json!({
         "name": app.handle.me.as_str(),
         "scope": snapshot.settings.scope,
         "time": format!("{:.3}", app.handle.clock().wall()),
         "store": {"reachable": snapshot.fresh_view(app.handle.clock().now()).is_some(), "last_seen": snapshot.dcs_last_seen},
-        "cluster": app.handle.last_view().map(|view| cluster_json(&view, app.modes(&view))),
+        "cluster": app.handle.last_view().map(|view| Cluster::of(&view, app.modes(&view))),
         "members": statuses.0.iter().map(member).collect::<Map<_, _>>(),
         "operation": host.operator.active().map(|operation| json!({"phase": operation.phase, "summary": operation.to_string()})),
         "backups": backups(&host.operator.backup_status()),
-        "absent": absent(&app.handle.last_view().unwrap_or_default(), raft.as_ref()),
-        "raft": raft,
+        "absent": absent(&app.handle.last_view().unwrap_or_default(), peers),
+        "raft": raft.as_ref().map(|status| status.as_ref().map_or_else(|problem| json!({ "problem": problem }), |node| json!(node))),
     })
 }
 
 /// Returns the members whose keys have expired, each with a description. A member is named by its retained slot, or by its Raft address if
 /// only Raft still knows it.
-fn absent(view: &ClusterView, raft: Option<&Value>) -> Map<String, Value> {
+fn absent(view: &ClusterView, peers: &[Peer]) -> Map<String, Value> {
     let listed: Vec<String> = view.members.iter().map(|member| slot_name_from_member(member.name.as_str())).collect();
     let mut absent = Map::new();
     for slot in view.status.retain_slots.iter().filter(|slot| !listed.contains(slot)) {
@@ -91,11 +94,9 @@ fn absent(view: &ClusterView, raft: Option<&Value>) -> Map<String, Value> {
     if !absent.is_empty() {
         return absent;
     }
-    for peer in raft.and_then(|raft| raft["peers"].as_array()).into_iter().flatten() {
-        let Some(address) = peer["address"].as_str() else { continue };
-        let is_lost_voter = peer["voter"] == true && peer["connected"] == false;
-        if is_lost_voter && !has_member_on_host_of(view, address) {
-            absent.insert(address.to_owned(), "A Raft voter that does not respond".into());
+    for peer in peers.iter().filter(|peer| peer.voter && !peer.connected) {
+        if !has_member_on_host_of(view, &peer.address) {
+            absent.insert(peer.address.clone(), "A Raft voter that does not respond".into());
         }
     }
     absent
@@ -136,8 +137,7 @@ async fn events(app: &App, host: &Host) -> Value {
 async fn journal(host: &Host, member: &PeerTarget) -> Option<(String, Value)> {
     let url = format!("{}?limit={CAPACITY}", endpoint_url(&member.api_url, "journal")?);
     let (_, body) = tokio::time::timeout(JOURNAL_TIMEOUT, host.get(url)).await.ok()?.ok()?;
-    let entries = bounded::parse::<Value>(&body).ok()?.get_mut("entries").filter(|entries| entries.is_array())?.take();
-    Some((member.name.to_string(), entries))
+    Some((member.name.to_string(), json!(lenient::parse::<Journal>(&body)?.entries)))
 }
 
 #[cfg(test)]
@@ -158,7 +158,7 @@ mod tests {
             (json!(["pg_1"]), json!([voter(1, false)]), &[]),
         ] {
             let status = json!({"optime": 1, "retain_slots": slots}).to_string();
-            let found = absent(&view(&[member, ("status", &status)]), Some(&json!({ "peers": voters })));
+            let found = absent(&view(&[member, ("status", &status)]), &serde_json::from_value::<Vec<Peer>>(voters.clone()).unwrap());
             assert_eq!(Vec::from_iter(found.keys().map(String::as_str)), expected, "{slots} {voters}");
         }
     }

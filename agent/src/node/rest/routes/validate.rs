@@ -6,10 +6,9 @@ use axum::body::Body;
 use dcs_core::Deadline;
 use ha_engine::ports::Fault;
 use http::{HeaderMap, StatusCode};
-use serde_json::json;
 
 use crate::config::Override;
-use crate::format::validation_json::Validation;
+use crate::format::validation::Validation;
 use crate::node::check::rejection_text;
 use crate::node::rest::app::App;
 use crate::node::rest::body::Presence;
@@ -36,5 +35,5 @@ pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body
         unchecked: found.unchecked,
         uncatalogued: found.uncatalogued,
     };
-    Reply::json(StatusCode::OK, &json!(validation))
+    Reply::json(StatusCode::OK, &validation)
 }

@@ -173,7 +173,7 @@ pub(crate) struct Script {
     pub(crate) restart: RestartAnswer,
     pub(crate) schedule_accepted: bool,
     pub(crate) schedule_deleted: bool,
-    pub(crate) reinitialize_refusal: Option<String>,
+    pub(crate) reinitialize_refusal: Option<ha_engine::ReinitializeRefusal>,
     /// The received commands, as text.
     pub(crate) received: Vec<String>,
     /// The received journal records, as text.

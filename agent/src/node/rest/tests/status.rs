@@ -358,8 +358,10 @@ async fn stopped_server_status_has_no_positions() {
 #[tokio::test]
 async fn status_reports_promotion_after_failed_stop() {
     let node = Node::start().await;
-    let reported =
-        async || crate::client::peers::read_status(&node.status().await).map(|it| (it.in_recovery, it.tags.0.get("promoting").cloned()));
+    let reported = async || {
+        crate::client::peers::read_status(&serde_json::from_value(node.status().await).unwrap())
+            .map(|it| (it.in_recovery, it.tags.0.get("promoting").cloned()))
+    };
     assert_eq!(reported().await, Some((true, None)));
     node.postgres.change(|local| (local.state, local.role) = (ServerState::StopFailed, Role::Promoted));
     assert_eq!(reported().await, Some((true, Some(json!(true)))));

@@ -83,9 +83,14 @@ async fn reinitialize_passes_flags_and_reports_refusals() {
         assert_eq!(node.send("POST", "/reinitialize", body).await.status_and_body(), (200, "reinitialize started"));
         assert_eq!(node.take_commands(), [command]);
     }
-    for refusal in ["Cluster has no leader, can not reinitialize", "restart already in progress"] {
-        node.script.lock().unwrap().reinitialize_refusal = Some(refusal.to_owned());
-        assert_eq!(node.send("POST", "/reinitialize", None).await.status_and_body(), (503, refusal));
+    for (refusal, text, kind) in [
+        (ha_engine::ReinitializeRefusal::NoLeader, "Cluster has no leader, can not reinitialize", "no_leader"),
+        (ha_engine::ReinitializeRefusal::Busy("restart".to_owned()), "restart already in progress", "busy"),
+        (ha_engine::ReinitializeRefusal::Other("the volume has no leader".to_owned()), "the volume has no leader", "failed"),
+    ] {
+        node.script.lock().unwrap().reinitialize_refusal = Some(refusal);
+        let response = node.send("POST", "/reinitialize", None).await;
+        assert_eq!((response.status_and_body(), response.header("x-quorate-error")), ((503, text), Some(kind)));
     }
 }
 

@@ -7,8 +7,27 @@ use std::ops::Range;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
 use super::{BackupSet, Catalogue, File, System};
+use crate::postgres::datadir::wal::Segments;
 use crate::postgres::timeline::lineage::Lineage;
 use crate::types::operation::request::RecoveryTarget;
+
+/// The primary's position in the WAL.
+#[derive(Clone, Debug)]
+pub(in crate::admin) struct Position {
+    pub(in crate::admin) system_id: u64,
+    pub(in crate::admin) timeline: u32,
+    pub(in crate::admin) history: Vec<HistoryLine>,
+    pub(in crate::admin) segments: Segments,
+    /// The number of the first segment that may still be waiting for the archiver.
+    pub(in crate::admin) archived_until: u64,
+}
+
+impl Position {
+    /// Returns the primary's branch of `catalogue`, or `None` if the repository does not have this system.
+    pub(in crate::admin) fn branch<'a>(&self, catalogue: &'a Catalogue) -> Option<Branch<'a>> {
+        Some(Branch::with_history(catalogue, catalogue.system(self.system_id)?, self.timeline, self.history.clone()))
+    }
+}
 
 /// The backups and WAL segments that a recovery along one timeline can read.
 #[derive(Clone, Debug)]

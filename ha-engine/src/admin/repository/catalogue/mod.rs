@@ -13,6 +13,9 @@ pub(in crate::admin) mod expiry;
 pub(super) mod parse;
 pub(in crate::admin) mod report;
 pub(in crate::admin) mod rivals;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub(in crate::admin) mod simulated;
 #[cfg(test)]
 mod tests;
 
@@ -181,6 +184,10 @@ impl Catalogue {
 }
 
 impl System {
+    pub(in crate::admin) fn has_wal(&self) -> bool {
+        !self.wal.is_empty()
+    }
+
     /// Returns the timelines in the archive in ascending order, without placeholders.
     pub(in crate::admin) fn timelines(&self) -> Vec<u32> {
         let real = self.histories.iter().filter(|(_, history)| !history.lines.is_empty()).map(|(timeline, _)| *timeline);

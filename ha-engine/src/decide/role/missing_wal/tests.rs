@@ -132,3 +132,20 @@ fn clone_that_never_caught_up_is_retried_with_next_method() {
         assert_eq!(method_count, expected, "{count} {leader_position}");
     }
 }
+
+#[test]
+fn inconsistent_standby_is_replaced_only_if_it_cannot_have_diverged() {
+    for (is_rewound, segment, is_reported, is_replaced) in
+        [(true, Some("x"), true, true), (false, Some("x"), true, false), (true, None, false, false)]
+    {
+        let mut situation = stalled(true);
+        (situation.obs.server.state, situation.obs.server.monitor) = (ServerState::Starting, Monitor::NotAsked);
+        situation.state.missing_wal.cloned_with = is_rewound.then(Vec::new);
+        let decision = run(&mut situation, 20, segment);
+        assert_eq!(
+            (decision.state.missing_wal.segment.is_some(), decision.task.is_some()),
+            (is_reported, is_replaced),
+            "{is_rewound} {segment:?}"
+        );
+    }
+}

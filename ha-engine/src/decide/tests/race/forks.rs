@@ -127,7 +127,6 @@ fn fork_counts_only_up_to_its_branch_point() {
         situation
     };
     assert_eq!([799, 800, 900].map(against).map(takes_lock), [true, false, false]);
-    assert!(against(2000).decide().state.timelines.misleads_by_position, "an older agent would defer to the fork's timeline ID");
     assert!(takes_lock(against(900).requested(None, Some("a"))), "a manual failover may choose the fork");
     let leader_is_member = || Situation { view: Situation::replica().view, ..against(700) };
     assert!(!takes_lock(leader_is_member().requested(Some("b"), Some("a"))), "a switchover must not choose the fork");

@@ -49,7 +49,10 @@ async fn node_is_cloned_only_once_its_volume_is_back() {
 
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(b.handle.snapshot().message.contains("/data is not mounted"), "{}", b.handle.snapshot().message);
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs").as_deref(), Some("/data is not mounted"));
+    assert_eq!(
+        b.handle.reinitialize(false, false).await.expect("the engine runs").map(|refusal| refusal.to_string()).as_deref(),
+        Some("/data is not mounted")
+    );
     assert!(!cluster.world.server("b").has_data);
 
     *host.1.lock().expect("the mutex is not poisoned") = Membership::Recorded("/etc/node.member".into());

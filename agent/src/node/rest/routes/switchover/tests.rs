@@ -14,7 +14,7 @@ fn modes(synchronous_mode: SyncMode) -> Modes {
 fn check(kind: Kind, modes: Modes, body: &Value) -> Result<(Kind, FailoverRequest), (u16, String)> {
     let now = "2030-01-01T00:00:00Z".parse().unwrap();
     let body_fields = RequestBody::read(body.as_object().unwrap());
-    body_fields.check(kind, modes, now).map_err(|(status, problem)| (status.as_u16(), problem))
+    body_fields.check(kind, modes, now).map_err(|(status, obstacle)| (status.as_u16(), obstacle.problem))
 }
 
 /// Must hold: R6-1
@@ -100,6 +100,7 @@ fn candidate_names(view: &ClusterView, mode: SyncMode, kind: Kind, leader: &str,
     let request = FailoverRequest { leader: name(leader), candidate: name(candidate), scheduled_at: None };
     candidates(view, modes(mode), kind, &request)
         .map(|members| members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" "))
+        .map_err(|obstacle| obstacle.problem)
 }
 
 /// Must hold: R6-1

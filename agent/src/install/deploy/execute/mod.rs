@@ -1,11 +1,13 @@
 //! Executes the steps of a plan. Reads the cluster again before it stops a member.
 
+pub(super) mod wait;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dcs_core::registry::Registry;
-use tokio::time::{Instant, sleep};
 
+use self::wait::{Poll, REMINDER_INTERVAL, TimedOut};
 use super::access::Access;
 use super::description::Description;
 use super::hosts::Hosts;
@@ -19,13 +21,10 @@ use crate::install::apply::session::Request;
 use crate::install::cluster::{Cluster, Kind, Member};
 use crate::install::init::render::client_rule;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a state change that needs no lengthy work.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a joining member may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often an unchanged reason for waiting is printed again.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_SWITCHOVERS: usize = 3;
 
 pub(super) struct Executor<'a> {
@@ -35,30 +34,6 @@ pub(super) struct Executor<'a> {
     pub(super) access: Access,
     pub(super) console: Console,
     pub(super) earlier_findings: Vec<Finding>,
-}
-
-/// A polling loop's timer, which prints the reason for waiting.
-pub(super) struct ReportedWait {
-    timeout: Duration,
-    since: Instant,
-    last_printed: (String, Instant),
-}
-
-impl ReportedWait {
-    pub(super) fn new(timeout: Duration) -> Self {
-        Self { timeout, since: Instant::now(), last_printed: (String::new(), Instant::now()) }
-    }
-
-    /// Sleeps until the next poll. After the timeout, fails with `reason`.
-    pub(super) async fn again(&mut self, reason: &str, console: &mut Console) -> Result<()> {
-        ensure!(self.since.elapsed() < self.timeout, "{reason} (waited {} s)", self.timeout.as_secs());
-        if self.last_printed.0 != reason || self.last_printed.1.elapsed() >= REMINDER_INTERVAL {
-            console.progress(&format!("      waiting: {reason}"));
-            self.last_printed = (reason.to_owned(), Instant::now());
-        }
-        sleep(POLL_INTERVAL).await;
-        Ok(())
-    }
 }
 
 impl Executor<'_> {
@@ -97,20 +72,13 @@ impl Executor<'_> {
 
     /// Reads the state of the cluster, and retries until that succeeds or times out.
     pub(super) async fn read_cluster(&mut self) -> Result<Live> {
-        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
-        loop {
-            match self.access.observe().await {
-                Ok(live) => return Ok(live),
-                Err(reason) => wait.again(&reason, &mut self.console).await?,
-            }
-        }
+        self.wait(SETTLE_TIMEOUT, async |this, _| Ok(this.access.observe().await.map_or_else(Poll::Waiting, Poll::Done))).await
     }
 
     /// Reloads each node through the REST API, which unlike a signal returns a result. Success also proves that the node has the
     /// description's password.
     async fn reload(&mut self) -> Result<()> {
-        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
-        let (live, cluster) = (self.read_cluster().await?, &self.description.cluster);
+        let (live, cluster) = (self.read_cluster().await?, &self.description.cluster.clone());
         for member in cluster.of_kind(Kind::Node).filter(|node| cluster.predecessor_of(node).is_none()) {
             let node = &member.name;
             if live.node(cluster, member).is_none() {
@@ -119,9 +87,8 @@ impl Executor<'_> {
                 }
                 continue;
             }
-            while let Err(error) = self.access.reload(node).await {
-                wait.again(&format!("{node} has not accepted its files: {error:#}"), &mut self.console).await?;
-            }
+            let refused = |error| Poll::Waiting(format!("{node} has not accepted its files: {error:#}"));
+            self.wait(SETTLE_TIMEOUT, async |this, _| Ok(this.access.reload(node).await.map_or_else(refused, Poll::Done))).await?;
         }
         Ok(())
     }
@@ -135,20 +102,16 @@ impl Executor<'_> {
         if let Some(rules) = networks::with_rule_for(range, &live.config) {
             self.access.configure("postgresql.pg_hba", rules.into()).await?;
         }
-        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
         let hint = format!(
             "hint: put `{}` before any rule that refuses those clients, in the nodes' own files if they set `pg_hba`",
             client_rule(network)
         );
-        loop {
-            let reason = match sql::ensure_admitted(&self.description, range).await {
-                Ok(problems) => {
-                    return Ok(problems.iter().try_for_each(|problem| self.console.line(format!("      not verified: {problem}")))?);
-                }
-                Err(error) => format!("{error:#}"),
-            };
-            wait.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
-        }
+        let refused = |error| Poll::Waiting(format!("{error:#}"));
+        let admitted = self.wait(SETTLE_TIMEOUT, async |this, _| {
+            Ok(sql::ensure_admitted(&this.description, range).await.map_or_else(refused, Poll::Done))
+        });
+        let problems = admitted.await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
+        Ok(problems.iter().try_for_each(|problem| self.console.line(format!("      not verified: {problem}")))?)
     }
 
     async fn restart_servers(&mut self) -> Result<()> {
@@ -170,26 +133,23 @@ impl Executor<'_> {
 
     /// Waits until `member` has joined. The duration of a clone or recovery depends on the data, so only a lack of progress times out.
     async fn await_member(&mut self, member: &Member) -> Result<()> {
-        let mut wait = ReportedWait::new(STALL_TIMEOUT);
         let mut progress = Progress::default();
-        loop {
-            let mut reason = match self.access.observe().await {
-                Err(reason) => reason,
-                Ok(live) => {
-                    let Some(reason) = live.reason_not_joined(&self.description.cluster, member) else { return Ok(()) };
-                    if progress.observe(&live, &member.name) {
-                        wait.since = Instant::now();
-                    }
-                    reason
-                }
+        let joined = self.wait(STALL_TIMEOUT, async |this, stalled_for| {
+            let (mut reason, has_advanced) = match this.access.observe().await {
+                Err(reason) => (reason, false),
+                Ok(live) => match live.reason_not_joined(&this.description.cluster, member) {
+                    None => return Ok(Poll::Done(())),
+                    Some(reason) => (reason, progress.observe(&live, &member.name)),
+                },
             };
-            if progress.keeps_failing() || wait.since.elapsed() >= REMINDER_INTERVAL {
-                reason += &self.findings_about(member).await;
+            if progress.keeps_failing() || (!has_advanced && stalled_for >= REMINDER_INTERVAL) {
+                reason += &this.findings_about(member).await;
             }
-            let hint = format!("hint: read the log of {}, and check that its ports are open; its agent keeps trying", member.name);
-            ensure!(!progress.keeps_failing(), "{} keeps failing: {reason}\n\n{hint}", member.name);
-            wait.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
-        }
+            ensure!(!progress.keeps_failing(), "{} keeps failing: {reason}", member.name);
+            Ok(if has_advanced { Poll::Progressing(reason) } else { Poll::Waiting(reason) })
+        });
+        let hint = format!("hint: read the log of {}, and check that its ports are open; its agent keeps trying", member.name);
+        joined.await.map_err(|error| anyhow!("{error}\n\n{hint}"))
     }
 
     /// Formats the critical findings of `quoratectl check`, and the findings about `member`.
@@ -200,32 +160,32 @@ impl Executor<'_> {
         relevant.map(|finding| format!("; {}", finding.cause)).collect()
     }
 
+    /// Waits until the cluster can do without `member`, and moves the primary away from it.
     async fn release(&mut self, member: &Member, purpose: Purpose) -> Result<()> {
-        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
         let mut switchovers = 0;
-        loop {
-            let (live, cluster) = (self.read_cluster().await?, &self.description.cluster);
+        self.wait(SETTLE_TIMEOUT, async |this, _| {
+            let (live, cluster) = (this.read_cluster().await?, &this.description.cluster);
             if let Some(obstacle) = live.obstacle(cluster, member, purpose) {
-                wait.again(&obstacle, &mut self.console).await?;
-                continue;
+                return Ok(Poll::Waiting(obstacle));
             }
             let successors = live.successors(cluster, member);
             // The only node of a cluster restarts in place.
             if member.kind != Kind::Node || !live.is_led_by(cluster, member) || successors.is_empty() {
-                return Ok(());
+                return Ok(Poll::Done(()));
             }
             let candidate = successors[switchovers % successors.len()];
-            let outcome = self.access.client().await?.switchover(Switchover::to(candidate).if_led_by(&member.name)).await;
+            let outcome = this.access.client().await?.switchover(Switchover::to(candidate).if_led_by(&member.name)).await;
             switchovers += 1;
-            wait = ReportedWait::new(SETTLE_TIMEOUT);
             // A standby may be unable to take over, so each one is tried.
             let limit = MAX_SWITCHOVERS.max(successors.len());
             match outcome {
                 Err(error) if switchovers >= limit => bail!("the primary has not moved away from {}: {error:#}", member.name),
-                Err(error) => wait.again(&format!("the switchover failed: {error:#}"), &mut self.console).await?,
-                Ok(_) => ensure!(switchovers <= limit, "the primary keeps returning to {}", member.name),
+                Err(error) => Ok(Poll::Progressing(format!("the switchover failed: {error:#}"))),
+                Ok(_) if switchovers > limit => bail!("the primary keeps returning to {}", member.name),
+                Ok(_) => Ok(Poll::Progressing(format!("the primary has moved to {candidate}"))),
             }
-        }
+        })
+        .await
     }
 
     /// Records the findings from before the change.
@@ -235,22 +195,21 @@ impl Executor<'_> {
 
     /// Checks the cluster. Fails on a new critical finding, unless it clears shortly after the change.
     async fn check(&mut self) -> Result<()> {
-        let mut wait = ReportedWait::new(SETTLE_TIMEOUT);
-        let outcome = loop {
-            let findings = self.access.check().await?.findings;
-            let lists_removed_node = findings.iter().any(|finding| is_about_removed_node(finding, &self.description.cluster));
-            if lists_removed_node && wait.again("the store still lists a removed node", &mut self.console).await.is_ok() {
-                continue;
+        let mut problem = None;
+        let settled = self.wait(SETTLE_TIMEOUT, async |this, _| {
+            let (findings, cluster) = (this.access.check().await?.findings, &this.description.cluster);
+            problem = findings.iter().find(|finding| is_new_problem(finding, &this.earlier_findings, cluster)).map(|it| it.cause.clone());
+            if findings.iter().any(|finding| is_about_removed_node(finding, cluster)) {
+                return Ok(Poll::Waiting("the store still lists a removed node".to_owned()));
             }
-            let is_new = |finding: &&Finding| is_new_problem(finding, &self.earlier_findings, &self.description.cluster);
-            let Some(finding) = findings.iter().find(is_new) else { break Ok(()) };
-            if let Err(error) = wait.again(&finding.cause, &mut self.console).await {
-                break Err(error.context("the change is deployed, but the cluster has a critical finding"));
-            }
-        };
+            Ok(problem.clone().map_or(Poll::Done(()), Poll::Waiting))
+        });
+        if let Err(error) = settled.await {
+            error.downcast::<TimedOut>()?;
+        }
         let report = self.access.full_check().await?;
         self.console.write(&report.to_text())?;
-        outcome
+        problem.map_or(Ok(()), |cause| Err(anyhow!("the change is deployed, but the cluster has a critical finding: {cause}")))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Runs operations on the machines of Quorate's simulation. This module is not part of the public API.
 
+mod backups;
+
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,17 +11,15 @@ use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use dcs_core::Deadline;
 use dcs_core::model::Lsn;
-use serde_json::{Map, Value};
 
-use super::backup_tool::Tool;
 use super::cutover::runner::URGENT_POLL;
 use super::disk::{Converted, Data, Disk, Ledger, Outcome, Stage, Work};
+pub use super::repository::catalogue::simulated::{Content, Origin, SEGMENT_SIZE, Taken};
 use super::{Host, Operator};
 use crate::admin::upgrade::bundle::digest_of;
 use crate::cancel::Cancel;
 use crate::driver::handle::EngineHandle;
 use crate::postgres::datadir::markers::operation::Move;
-use crate::settings::CommandLine;
 use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Digest, Identity, Restored};
 use crate::types::page_format::PageFormat;
@@ -65,10 +65,13 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// Clears the stopped server's cached state, so that the `Postgres` port derives its role from the data directory again.
     fn forget_data(&self);
     async fn apply(&self, change: Change) -> Result<(), String>;
-    /// Runs the backup command. Dropping the future kills it.
-    async fn back_up(&self) -> Result<(), String> {
-        Err("this machine has no backup command".to_owned())
-    }
+    /// Takes a backup. Dropping the future kills it.
+    async fn back_up(&self) -> Result<Taken, String>;
+    /// Returns the timeline of the running primary, and the first segment that may wait for its archiver.
+    fn wal_position(&self) -> Option<(Origin, u64)>;
+    /// Waits for a response of the repository.
+    async fn reach_repository(&self) -> Result<(), String>;
+    fn with_repository(&self, access: &mut dyn FnMut(&mut Content));
 }
 
 /// Creates a real operator that works on a simulated machine.
@@ -110,36 +113,6 @@ impl SimulatedDisk {
     }
 }
 
-/// The simulated backup command prints nothing, exits with its agent, and needs no archiving.
-#[async_trait]
-impl Tool for SimulatedDisk {
-    async fn back_up(&self, _: &CommandLine, _: bool) -> Result<()> {
-        self.machine.back_up().await.map_err(anyhow::Error::msg)
-    }
-
-    async fn end_backup(&self) -> Result<()> {
-        Ok(())
-    }
-
-    async fn is_archiving_off(&self) -> Result<bool> {
-        Ok(false)
-    }
-
-    async fn bytes_moved_by_backup(&self) -> u64 {
-        0
-    }
-
-    fn backup_progress(&self) -> Option<String> {
-        None
-    }
-
-    fn clear_backup_progress(&self) {}
-
-    async fn save_configuration(&self, _: &Map<String, Value>) -> Result<()> {
-        Ok(())
-    }
-}
-
 #[async_trait]
 impl Disk for SimulatedDisk {
     fn ledger(&self) -> Ledger {
@@ -149,8 +122,8 @@ impl Disk for SimulatedDisk {
     async fn classify(&self, cutover: Option<&Cutover>, _: Work<'_>) -> Result<Data> {
         let Some(own) = self.machine.control_file() else { return Ok(Data::Empty) };
         let Some(cutover) = cutover else { return Ok(Data::Former) };
-        let has_restored_history = cutover.restores.last().is_none_or(|last| own.switch_points.contains(&last.switch_lsn));
-        let is_current = own.system_id == cutover.data.system_id && own.timeline >= cutover.data.timeline && has_restored_history;
+        let is_current =
+            cutover.has_installed(&own.system_id).unwrap_or_else(|| cutover.is_continued_by(own.timeline, Some(&own.switch_points)));
         Ok(if is_current { Data::Current } else { Data::Former })
     }
 

@@ -1,10 +1,17 @@
-//! Renders the cluster for both `GET /cluster` and `quoratectl list`.
+//! The body of `GET /cluster`, which `quoratectl list` also shows.
+
+use std::collections::BTreeMap;
+use std::ops::Not;
 
 use dcs_core::codec::member_object;
 use dcs_core::model::{ClusterView, Lsn, Member};
 use ha_engine::endpoint::ConnUrl;
 use ha_engine::settings::{GlobalConfig, SyncMode};
-use serde_json::{Map, Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::lenient;
+use super::status::Change;
 
 /// The cluster-wide modes from the dynamic configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,54 +45,127 @@ impl Modes {
     }
 }
 
-/// Returns the cluster as JSON: `members`, plus `pause` and `scheduled_switchover` if set. The caller adds the scope.
-pub(crate) fn cluster_json(view: &ClusterView, modes: Modes) -> Map<String, Value> {
-    let mut members: Vec<&Member> = view.members.iter().collect();
-    members.sort_by(|one, other| one.name.cmp(&other.name));
-    let members = members.into_iter().map(|member| Value::Object(member_json(view, modes, member))).collect();
-    let mut cluster = Map::from_iter([("members".to_owned(), Value::Array(members))]);
-    if modes.pause {
-        cluster.insert("pause".to_owned(), true.into());
-    }
-    if let Some(switchover) = scheduled_switchover(view) {
-        cluster.insert("scheduled_switchover".to_owned(), Value::Object(switchover));
-    }
-    cluster
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Cluster {
+    /// The members, sorted by name.
+    pub(crate) members: Vec<ListedMember>,
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) pause: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scheduled_switchover: Option<ScheduledSwitchover>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scope: Option<String>,
 }
 
-/// Returns one member as JSON.
-pub(crate) fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<String, Value> {
-    let record = &member.record;
-    let leads = view.leader_name() == Some(&member.name);
-    let role = role(view, modes, member);
-    let replication = record.replication_state.as_deref().filter(|state| role != "leader" && !state.is_empty());
-    let mut object = Map::new();
-    let mut put = |key: &str, value: Value| object.insert(key.to_owned(), value);
-    put("name", member.name.as_str().into());
-    put("role", role.into());
-    put("state", replication.or(record.state.as_deref()).unwrap_or("").into());
-    put("api_url", record.api_url.clone().into());
-    if let Some(url) = record.conn_url.as_deref().and_then(ConnUrl::parse).filter(|url| !url.host.is_empty()) {
-        put("host", url.host.to_lowercase().into());
-        put("port", url.port.into());
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct ScheduledSwitchover {
+    /// The time in ISO 8601.
+    pub(crate) at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) from: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) to: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct ListedMember {
+    pub(crate) name: String,
+    pub(crate) role: &'static str,
+    /// Empty if it is unknown.
+    pub(crate) state: String,
+    pub(crate) api_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) host: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) port: Option<u16>,
+    #[serde(flatten)]
+    pub(crate) published: Published,
+    /// `None` for the leader.
+    #[serde(flatten)]
+    pub(crate) positions: Option<Positions>,
+}
+
+/// The fields that are copied from the member key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Published {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) site: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) timeline: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) pending_restart: Option<bool>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) pending_restart_reason: BTreeMap<String, Change>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scheduled_restart: Option<Map<String, Value>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) tags: Option<Map<String, Value>>,
+}
+
+/// A standby's WAL positions, each with its lag in bytes behind the leader's last known position.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Positions {
+    pub(crate) receive_lag: OrUnknown<u64>,
+    pub(crate) receive_lsn: OrUnknown<String>,
+    pub(crate) replay_lag: OrUnknown<u64>,
+    pub(crate) replay_lsn: OrUnknown<String>,
+    /// The only position that old versions of Patroni publish.
+    pub(crate) lag: OrUnknown<u64>,
+    pub(crate) lsn: OrUnknown<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum OrUnknown<T> {
+    Unknown,
+    #[serde(untagged)]
+    Known(T),
+}
+
+impl Cluster {
+    /// Describes `view`, without the scope.
+    pub(crate) fn of(view: &ClusterView, modes: Modes) -> Self {
+        let mut members = Vec::from_iter(view.members.iter().map(|member| ListedMember::of(view, modes, member)));
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        Self { members, pause: modes.pause, scheduled_switchover: scheduled_switchover(view), scope: None }
     }
-    let published = member_object(record);
-    for key in ["site", "timeline", "pending_restart", "pending_restart_reason", "scheduled_restart", "tags"] {
-        match published.get(key) {
-            // Some agents publish an empty object, which is omitted here.
-            Some(Value::Object(reasons)) if key == "pending_restart_reason" && reasons.is_empty() => {}
-            Some(value) => drop(put(key, value.clone())),
-            None => {}
+}
+
+impl ListedMember {
+    fn of(view: &ClusterView, modes: Modes, member: &Member) -> Self {
+        let record = &member.record;
+        let role = role(view, modes, member);
+        let replication = record.replication_state.as_deref().filter(|state| role != "leader" && !state.is_empty());
+        let url = record.conn_url.as_deref().and_then(ConnUrl::parse).filter(|url| !url.host.is_empty());
+        let [(receive_lsn, receive_lag), (replay_lsn, replay_lag), (lsn, lag)] =
+            [record.receive_lsn, record.replay_lsn, record.xlog_location].map(|position| position_and_lag(position, view.status.last_lsn));
+        let is_standby = view.leader_name() != Some(&member.name);
+        Self {
+            name: member.name.to_string(),
+            role,
+            state: replication.or(record.state.as_deref()).unwrap_or_default().to_owned(),
+            api_url: record.api_url.clone(),
+            host: url.as_ref().map(|url| url.host.to_lowercase()),
+            port: url.map(|url| url.port),
+            published: lenient::read(member_object(record).into()).unwrap_or_default(),
+            positions: is_standby.then_some(Positions { receive_lag, receive_lsn, replay_lag, replay_lsn, lag, lsn }),
         }
     }
-    if !leads {
-        for (prefix, position) in [("receive_", record.receive_lsn), ("replay_", record.replay_lsn), ("", record.xlog_location)] {
-            let (lsn, lag) = position_json(position, view.status.last_lsn);
-            put(&format!("{prefix}lag"), lag);
-            put(&format!("{prefix}lsn"), lsn);
-        }
+
+    /// Whether the member holds the leader lock.
+    pub(crate) const fn leads(&self) -> bool {
+        self.positions.is_none()
     }
-    object
+
+    pub(crate) fn address(&self) -> Option<(&str, u16)> {
+        self.host.as_deref().zip(self.port)
+    }
+
+    /// Returns the upstream member that the tag `replicatefrom` names.
+    pub(crate) fn replicate_from(&self) -> Option<&str> {
+        self.published.tags.as_ref()?.get("replicatefrom")?.as_str()
+    }
 }
 
 /// Returns the role that member lists show for `member`.
@@ -101,28 +181,24 @@ pub(crate) fn role(view: &ClusterView, modes: Modes, member: &Member) -> &'stati
 }
 
 /// Returns a WAL position and its lag in bytes behind the `cluster` position. Both are `unknown` if the position is missing or zero.
-fn position_json(position: Option<Lsn>, cluster: Lsn) -> (Value, Value) {
+fn position_and_lag(position: Option<Lsn>, cluster: Lsn) -> (OrUnknown<String>, OrUnknown<u64>) {
     match position.filter(|position| !position.is_zero()) {
-        Some(position) => (position.to_string().into(), cluster.saturating_sub(position).into()),
-        None => ("unknown".into(), "unknown".into()),
+        Some(position) => (OrUnknown::Known(position.to_string()), OrUnknown::Known(cluster.saturating_sub(position))),
+        None => (OrUnknown::Unknown, OrUnknown::Unknown),
     }
 }
 
-fn scheduled_switchover(view: &ClusterView) -> Option<Map<String, Value>> {
+fn scheduled_switchover(view: &ClusterView) -> Option<ScheduledSwitchover> {
     let request = &view.failover.as_ref()?.request;
-    let mut object = Map::from_iter([("at".to_owned(), request.scheduled_at?.to_string().into())]);
-    for (key, name) in [("from", &request.leader), ("to", &request.candidate)] {
-        if let Some(name) = name {
-            object.insert(key.to_owned(), json!(name.as_str()));
-        }
-    }
-    Some(object)
+    let [from, to] = [&request.leader, &request.candidate].map(|name| name.as_ref().map(ToString::to_string));
+    Some(ScheduledSwitchover { at: request.scheduled_at?.to_string(), from, to })
 }
 
 #[cfg(test)]
 mod tests {
     use dcs_core::codec::{decode_member, parse_schedule};
     use dcs_core::model::{FailoverKey, FailoverRequest, Leader, MemberName, Revision, Status, SyncRecord, SyncState};
+    use serde_json::json;
 
     use super::*;
 
@@ -171,14 +247,14 @@ mod tests {
     /// Must hold: GET /cluster
     #[test]
     fn renders_leader_standby_and_empty_member() {
-        insta::assert_json_snapshot!(cluster_json(&view(), Modes::default()));
+        insta::assert_json_snapshot!(json!(Cluster::of(&view(), Modes::default())));
     }
 
     /// Must hold: R4-3, GET /cluster
     #[test]
     fn leaderless_cluster_shows_position_of_every_member() {
         let view = ClusterView { leader: None, ..view() };
-        let cluster = cluster_json(&view, Modes::default());
+        let cluster = json!(Cluster::of(&view, Modes::default()));
         let members = cluster["members"].as_array().unwrap();
         let reported: Vec<_> = members.iter().map(|member| (&member["role"], &member["lsn"], &member["lag"])).collect();
         let (replica, at, unknown) = (&json!("replica"), &json!("0/400F460"), &json!("unknown"));
@@ -187,9 +263,9 @@ mod tests {
 
     #[test]
     fn standby_ahead_of_published_position_has_zero_lag() {
-        assert_eq!(position_json(Some(Lsn(100)), Lsn(50)), (json!("0/64"), json!(0)));
-        assert_eq!(position_json(Some(Lsn(0x1_0000_0010)), Lsn(0x1_0000_0020)), (json!("1/10"), json!(16)));
-        assert_eq!(position_json(Some(Lsn::ZERO), Lsn(50)), (json!("unknown"), json!("unknown")));
+        assert_eq!(json!(position_and_lag(Some(Lsn(100)), Lsn(50))), json!(["0/64", 0]));
+        assert_eq!(json!(position_and_lag(Some(Lsn(0x1_0000_0010)), Lsn(0x1_0000_0020))), json!(["1/10", 16]));
+        assert_eq!(json!(position_and_lag(Some(Lsn::ZERO), Lsn(50))), json!(["unknown", "unknown"]));
     }
 
     #[test]
@@ -207,9 +283,9 @@ mod tests {
         let mut view = view();
         view.leader = Some(Leader { name: "b".into(), revision: Revision::from(1_u64), handle: None });
         let b = view.member(&MemberName::from("b")).unwrap();
-        assert_eq!(member_json(&view, Modes::default(), b)["state"], "running");
+        assert_eq!(ListedMember::of(&view, Modes::default(), b).state, "running");
         let modes = Modes { standby_cluster: true, ..Modes::default() };
-        assert_eq!(member_json(&view, modes, b)["state"], "streaming");
+        assert_eq!(ListedMember::of(&view, modes, b).state, "streaming");
     }
 
     #[test]
@@ -223,7 +299,7 @@ mod tests {
         let view = ClusterView { failover: key(request.clone()), ..ClusterView::default() };
         let modes = Modes { pause: true, ..Modes::default() };
         assert_eq!(
-            Value::Object(cluster_json(&view, modes)),
+            json!(Cluster::of(&view, modes)),
             json!({
                 "members": [],
                 "pause": true,
@@ -232,7 +308,7 @@ mod tests {
         );
         let now = key(FailoverRequest { scheduled_at: None, ..request });
         let view = ClusterView { failover: now, ..ClusterView::default() };
-        assert_eq!(Value::Object(cluster_json(&view, Modes::default())), json!({"members": []}));
+        assert_eq!(json!(Cluster::of(&view, Modes::default())), json!({"members": []}));
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub(crate) struct RouterRequest {
     pub(crate) leaving: bool,
     /// The router's requirements for replicas. Present if it sends clients to replicas, and drains those too.
     pub(crate) reads: Option<Reads>,
-    /// The state of the router's PgBouncer. Older routers omit it.
+    /// The state of the router's PgBouncer.
     pub(crate) state: Option<State>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Report {
     /// Whether PostgreSQL is healthy and within the lag limit. Only set for a router with [`Reads`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) readable: Option<bool>,
-    /// Whether PostgreSQL is unreadable because it hangs. Older routers do not send this field back, so `matches` ignores it.
+    /// Whether PostgreSQL is unreadable because it hangs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) hung: bool,
 }
