@@ -28,6 +28,18 @@ pub enum Event {
     Cloned(Name),
     /// An agent started the backup command.
     BackupBegun(Name),
+    /// The consumer has continued on this node after rows that it never got.
+    ConsumerSkipped(Name),
+    /// An agent has terminated the consumer's WAL sender.
+    SenderEnded(Name),
+    /// An agent has terminated the queries that blocked replay.
+    ConflictEnded(Name),
+    /// An agent has dropped the consumer's slot.
+    ConsumerSlotDropped(Name),
+    /// An agent has applied a setting that it had withheld.
+    SettingAccepted(Name),
+    /// An agent has deleted backups.
+    BackupsExpired(Name),
     /// The last fault has ended.
     Healed,
 }

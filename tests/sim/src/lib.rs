@@ -22,6 +22,7 @@ pub mod world;
 
 pub use crate::event::Event;
 pub use crate::model::checkpointer::Load;
+pub use crate::model::consumer::ConsumerKind;
 pub use crate::run::{Outcome, run, run_until};
 pub use crate::scenario::changes::{Change, StoreKey};
 pub use crate::scenario::faults::{Fault, FaultKind, Rollback, Target, TestWrites};

@@ -16,7 +16,7 @@ use crate::event::Event;
 use crate::model::network::{PLANES, Plane};
 use crate::model::server::{Phase, Process, Server};
 use crate::model::trace::{self, SharedTrace};
-use crate::scenario::faults::{Fault, FaultKind};
+use crate::scenario::faults::{Fault, FaultKind, Target};
 use crate::scenario::trigger::Trigger;
 use crate::scenario::{Mode, Scenario};
 use crate::world::checker::Checker;
@@ -46,6 +46,8 @@ pub struct Outcome {
     pub unfired: Vec<Trigger>,
     /// For each acknowledged row that the last leader lacks, the node that acknowledged it.
     pub lost: Vec<Name>,
+    /// The number of segments in the last leader's history that will never be archived.
+    pub never_archived: usize,
     /// The hash of the whole history.
     pub hash: u64,
     /// The lines of the trace, if the caller asked to keep them.
@@ -95,6 +97,7 @@ pub fn run_until(scenario: &Scenario, keep: bool, ends_at: Option<&str>) -> Outc
     let (violations, acknowledged) = (world.checker.violations.clone(), world.checker.acknowledged.iter().map(|row| row.at).collect());
     let (exemptions, events) = (world.checker.used.all(), world.recorded.clone());
     let lost = world.checker.last_leader.iter().flat_map(|(leader, _)| world.missing_on(leader)).map(|row| row.node).collect();
+    let never_archived = world.checker.last_leader.map_or(0, |(leader, _)| world.segments_never_archived(leader));
     drop(world);
     let (hash, history) = {
         let trace = trace.lock();
@@ -107,6 +110,7 @@ pub fn run_until(scenario: &Scenario, keep: bool, ends_at: Option<&str>) -> Outc
         events,
         unfired: sim.unfired.clone(),
         lost,
+        never_archived,
         hash,
         history,
         took: now,
@@ -134,6 +138,8 @@ impl Simulation {
         {
             let mut world = world.lock();
             world.wanted = scenario.document();
+            world.repository = scenario.setup.repository.then(Default::default);
+            world.consumer.kind = scenario.setup.consumer;
             if scenario.setup.standby {
                 let remote = Server::primary_of_another_cluster(&mut world.rng);
                 world.servers.insert(REMOTE, Box::new(remote));
@@ -391,6 +397,10 @@ impl Simulation {
         }
         if scenario.setup.backups && !self.until(backups::CATCH_UP, |sim| sim.world.lock().has_backup_for(healed_at)) {
             self.fail("LIV13: the backup that was due when the faults ended has not been taken");
+        }
+        let is_restorable = |sim: &Self| Target::Leader.resolve(sim).is_some_and(|leader| sim.world.lock().is_restorable(leader));
+        if scenario.setup.repository && !self.until(backups::CATCH_UP, is_restorable) {
+            self.fail("LIV13: no backup reaches the end of the archive");
         }
         self.world.lock().busy = false;
         // The lock may be just about to expire, so the cluster must stay healthy for a while.

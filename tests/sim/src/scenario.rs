@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use self::faults::{Fault, FaultKind};
 use self::profile::Profile;
-use self::schedule::schedule;
+use self::schedule::{add_wal_readers, schedule};
 use self::setup::Setup;
 use self::trigger::Trigger;
 use crate::{NODES, Name, SCOPE};
@@ -120,6 +120,7 @@ impl Scenario {
         }
         schedule(&mut rng, &mut scenario);
         scenario.setup.backups = rng.u8(0..4) == 0;
+        add_wal_readers(&mut rng, &mut scenario);
         scenario
     }
 

@@ -4,6 +4,7 @@ pub mod archive;
 pub(super) mod backups;
 pub mod checker;
 pub(super) mod conduct;
+pub mod consumer;
 pub mod exemption;
 pub mod fencing;
 pub mod health;
@@ -12,6 +13,7 @@ pub(super) mod operation;
 pub(super) mod promotions;
 pub mod provision;
 pub mod replication;
+pub mod repository;
 pub mod rows;
 pub mod store;
 pub(super) mod switchover;
@@ -27,6 +29,7 @@ use dcs_core::memory::{Backup, State};
 use dcs_core::model::Lsn;
 use dcs_core::{Changes, Cursor, Moment};
 use fastrand::Rng;
+use ha_engine::admin::simulation::Content;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::health::Level;
 use ha_engine::ports::PeerReport;
@@ -35,6 +38,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::archive::Archive;
 use self::checker::Checker;
+use self::consumer::Consumer;
 use self::exemption::Exemption;
 use self::fencing::Fencing;
 use self::store::Expiries;
@@ -156,6 +160,9 @@ pub struct Inner {
     /// Servers are boxed because every step removes and reinserts each of them.
     pub servers: BTreeMap<Name, Box<Server>>,
     pub archive: Archive,
+    /// `None` unless the nodes have `quorate.backup`.
+    pub repository: Option<Content>,
+    pub consumer: Consumer,
     pub fencing: BTreeMap<Name, Fencing>,
     /// The machines that a watchdog has reset since the last step.
     pub reset: Vec<Name>,
@@ -201,6 +208,8 @@ impl World {
             recorded: Vec::new(),
             servers: nodes.iter().map(|name| (*name, Box::new(Server::new(name)))).collect(),
             archive: Archive::default(),
+            repository: None,
+            consumer: Consumer::default(),
             fencing: BTreeMap::new(),
             reset: Vec::new(),
             wanted: Map::new(),
@@ -413,6 +422,8 @@ impl Inner {
         provision::step(self);
         replication::step(self);
         archive::step(self);
+        repository::step(self);
+        consumer::step(self);
         let reset = self.fence();
         self.reset.extend(reset);
         self.follow_operation();

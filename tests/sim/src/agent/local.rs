@@ -25,7 +25,7 @@ pub struct LocalServer {
     pub(crate) world: World,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) local: Watched<LocalState>,
-    pub(crate) has_backup_command: bool,
+    pub(crate) takes_backups: bool,
     known: Mutex<Known>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Known {
 
 impl LocalServer {
     /// Creates the handle with the initial state of a newly started agent.
-    pub fn new(me: Name, world: World, clock: Arc<dyn Clock>, has_backup_command: bool) -> Self {
+    pub fn new(me: Name, world: World, clock: Arc<dyn Clock>, takes_backups: bool) -> Self {
         let local = LocalState {
             state: ServerState::Stopped,
             role: Role::Uninitialized,
@@ -49,7 +49,12 @@ impl LocalServer {
             conn_url: format!("postgres://{me}:5432/postgres"),
             proxy_url: None,
         };
-        Self { me, world, clock, local: Watched::new(local), has_backup_command, known: Mutex::default() }
+        Self { me, world, clock, local: Watched::new(local), takes_backups, known: Mutex::default() }
+    }
+
+    /// Whether the server archives to a repository.
+    pub(crate) fn archives(&self) -> bool {
+        self.world.lock().repository.is_some()
     }
 
     pub(crate) fn known(&self) -> MutexGuard<'_, Known> {

@@ -6,18 +6,23 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dcs_core::model::{Role, ServerState};
 use ha_engine::Cancel;
-use ha_engine::admin::simulation::{Change, ControlFile, Machine};
+use ha_engine::admin::simulation::{Change, Content, ControlFile, Machine, Origin, Taken};
 use ha_engine::admin::{Host, Operator};
 use ha_engine::ports::postgres::*;
-use ha_engine::settings::{CommandLine, OperationSettings};
+use ha_engine::settings::{CommandLine, OperationSettings, Repository};
 use serde_json::Value;
 
-use super::local::LocalServer;
+use super::local::{LocalServer, QUERY};
+use crate::event::Event;
+use crate::model::archiver::{SEGMENT_SIZE, number_of};
 use crate::model::data::{CHECKPOINT_LENGTH, ControlState, Data};
-use crate::model::server::Server;
+use crate::model::server::{Phase, Server};
 use crate::model::wal::Kind;
 use crate::world::backups::Run;
-use crate::world::{PeerRequest, PeerResponse, Reply};
+use crate::world::{PeerRequest, PeerResponse, Reply, repository};
+
+/// How long a backup waits for its last segment to be archived (`archive-timeout`).
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[async_trait]
 impl Machine for LocalServer {
@@ -55,7 +60,8 @@ impl Machine for LocalServer {
         self.change(|server, _, now| apply(server, change, now))
     }
 
-    async fn back_up(&self) -> Result<(), String> {
+    async fn back_up(&self) -> Result<Taken, String> {
+        let (start, started_at) = (self.process(|_, data, _| data.wal.flushed).unwrap_or_default(), self.clock.wall().as_second());
         let run = self.world.lock().begin_backup(self.me);
         let mut command = BackupCommand { server: self, success: None };
         // Some backups outlast the next due time, and some fail.
@@ -71,8 +77,69 @@ impl Machine for LocalServer {
         if fails && self.world.lock().has_faults {
             return Err("the repository does not respond".to_owned());
         }
+        let (timeline, end) = self.finish_backup().await.ok_or("the backup's WAL was not archived")?;
         command.success = run;
-        Ok(())
+        Ok(Taken { timeline, wal: start..end, time: started_at..self.clock.wall().as_second() })
+    }
+
+    fn wal_position(&self) -> Option<(Origin, u64)> {
+        self.process(|process, data, _| {
+            let responds = process.phase == Phase::Production && process.accepts_queries();
+            // Like the real query, this allows for a completed segment that is not marked yet.
+            let archived_until = data.archive_status.first_unarchived(&data.wal).min(number_of(data.wal.flushed) - 1);
+            responds.then(|| (repository::origin(data), archived_until))
+        })?
+    }
+
+    async fn reach_repository(&self) -> Result<(), String> {
+        tokio::time::sleep(QUERY * 10).await;
+        if self.inspect(|server, _| server.faults.cut_from_repository) { Err("the repository does not respond".to_owned()) } else { Ok(()) }
+    }
+
+    fn with_repository(&self, access: &mut dyn FnMut(&mut Content)) {
+        let mut world = self.world.lock();
+        let was_restorable = world.is_restorable(self.me);
+        let Some(content) = &mut world.repository else { return };
+        let before = content.backups();
+        access(content);
+        if content.backups() < before {
+            world.record(Event::BackupsExpired(self.me));
+        }
+        if was_restorable && !world.is_restorable(self.me) {
+            world.violation(format!("SAF29: {} deletes the last backup that reaches the end of the archive, or its WAL", self.me));
+        }
+    }
+}
+
+impl LocalServer {
+    /// Returns the timeline and the position at which a backup ends. With a repository, it completes that segment and waits for the archiver.
+    async fn finish_backup(&self) -> Option<(u32, u64)> {
+        let (id, timeline, end) = self.process(|process, data, _| (process.id, data.wal.timeline, data.wal.flushed)).unwrap_or_default();
+        if !self.archives() {
+            return Some((timeline, end));
+        }
+        self.switch_segment();
+        let deadline = tokio::time::Instant::now() + ARCHIVE_TIMEOUT;
+        let has_segment = || self.world.lock().repository.as_ref().is_some_and(|content| content.has_segment(timeline, number_of(end)));
+        while !has_segment() {
+            self.process(|process, _, _| process.id).filter(|running| *running == id)?;
+            if tokio::time::Instant::now() >= deadline {
+                return None;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Some((timeline, end))
+    }
+
+    /// Completes the current segment of a primary.
+    pub(super) fn switch_segment(&self) {
+        self.change(|server, _, now| {
+            if server.is_writable(now)
+                && let Some(data) = &mut server.data
+            {
+                data.wal.append(Kind::Noop, SEGMENT_SIZE - data.wal.end() % SEGMENT_SIZE);
+            }
+        });
     }
 }
 
@@ -126,7 +193,8 @@ fn apply(server: &mut Server, change: Change, now: Duration) -> Result<(), Strin
 impl Host for LocalServer {
     fn settings(&self) -> OperationSettings {
         let mut settings = OperationSettings::default();
-        settings.backup_command = CommandLine::split("backup").ok().filter(|_| self.has_backup_command);
+        settings.backup_command = CommandLine::split("backup").ok().filter(|_| self.takes_backups && !self.archives());
+        settings.repository = self.archives().then(|| Repository::new(crate::SCOPE));
         settings
     }
 

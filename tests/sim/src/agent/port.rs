@@ -1,9 +1,6 @@
-//! The engine's port to the simulated PostgreSQL of its node.
-//!
-//! The model has no archiver, logical consumer, failover slot, replay conflict or WAL removal. The methods for those report that there is
-//! nothing to do, so the simulation does not exercise the engine's rules for them.
+//! The engine's port to the simulated PostgreSQL of its node: its status, its process, replication and its data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,29 +8,25 @@ use async_trait::async_trait;
 use dcs_core::Deadline;
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 use ha_engine::Cancel;
-use ha_engine::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation, SlotObservation, Upstream};
-use ha_engine::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
+use ha_engine::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation, Upstream};
 use ha_engine::health::Probes;
 use ha_engine::ports::CutoverMarker;
-use ha_engine::ports::postgres::{
-    PostgresArchive, PostgresConfig, PostgresData, PostgresProcess, PostgresReplication, PostgresSlots, PostgresStatus,
-};
-use ha_engine::ports::{
-    ArchiveReport, ArchiveWork, Backlog, Diagnosis, MissingSegment, Preflight, ProbeRound, Rejection, ReplicationConnection, TlsFiles,
-    WalSender,
-};
+use ha_engine::ports::postgres::{PostgresData, PostgresProcess, PostgresReplication, PostgresStatus};
+use ha_engine::ports::{Backlog, MissingSegment, ProbeRound, ReplicationConnection, WalSender};
 use ha_engine::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
-    PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, ShutdownWork, SlotState, StartOutcome, StatusReport, StopEvent, StopHook,
-    StopMode, StopOutcome, StopRequest, WalToKeep,
+    PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, ShutdownWork, StartOutcome, StatusReport, StopEvent, StopHook, StopMode,
+    StopOutcome, StopRequest, WalToKeep,
 };
 use ha_engine::ports::{CommitLevel, SyncSample};
-use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
+use ha_engine::settings::BootstrapSettings;
 use tokio::sync::{mpsc, watch};
 
 use super::local::{FOREVER, LocalServer, QUERY, SESSION_POLL};
 use super::provision::{compare, copy, query, remove, rewind};
 use crate::event::Event;
+use crate::model::archiver::number_of;
+use crate::model::consumer::CONSUMER_PID;
 use crate::model::data::{ControlState, Data};
 use crate::model::server::{Phase, Process, RELOADED, Server};
 use crate::model::status;
@@ -93,7 +86,7 @@ impl PostgresStatus for LocalServer {
                 copied: data.is_some_and(|data| data.copied),
                 system_id: data.and_then(|data| SystemId::parse(&data.system_id.to_string())),
                 monitor: queried.map_or(Monitor::NotAsked, |(data, process)| status::monitor(process, data, server.restores, now)),
-                slots: queried.filter(|_| with_slots).map(|(data, process)| status::physical_slots(data, process)),
+                slots: queried.filter(|_| with_slots).map(|(data, process)| status::slots(data, process)),
                 major_version: data.map(|_| 150_000),
                 pending_restart: BTreeMap::new(),
             }
@@ -147,43 +140,27 @@ impl PostgresStatus for LocalServer {
     }
 
     async fn backlog(&self, _: Deadline) -> Option<Backlog> {
-        None
-    }
-
-    /// The model has no archiver process and no logical WAL sender.
-    async fn shutdown_work(&self) -> Option<ShutdownWork> {
         self.process(|process, data, _| {
-            let mut work = ShutdownWork::default();
-            work.is_checkpointed = data.control.state == ControlState::ShutDown;
-            process.stopping.is_some_and(|stop| stop.announced || !process.hung).then_some(work)
+            process.accepts_queries().then(|| Backlog {
+                flushed: Lsn(data.wal.flushed),
+                senders: status::wal_senders(process, data),
+                unarchived: if process.phase == Phase::Production { data.archive_status.ready.len() as u64 } else { 0 },
+                is_archiver_failing: process.is_archiver_failing,
+            })
         })?
     }
-}
 
-#[async_trait]
-impl PostgresConfig for LocalServer {
-    async fn apply_settings(&self, _: Arc<EffectiveSettings>, _: bool) -> bool {
-        true
-    }
-
-    fn rejected_settings(&self) -> Vec<Rejection> {
-        Vec::new()
-    }
-
-    async fn preflight(&self, _: Deadline) -> Preflight {
-        Preflight::default()
-    }
-
-    async fn preview_settings(&self, _: Arc<EffectiveSettings>, _: Deadline) -> Preflight {
-        Preflight::default()
-    }
-
-    async fn diagnose(&self, _: &[Upstream], _: Deadline) -> Diagnosis {
-        Diagnosis::default()
-    }
-
-    async fn tls_files(&self, _: Deadline) -> Option<TlsFiles> {
-        Some(TlsFiles::default())
+    async fn shutdown_work(&self) -> Option<ShutdownWork> {
+        let archives = self.archives();
+        self.process(|process, data, _| {
+            process.stopping.is_some_and(|stop| stop.announced || !process.hung).then(|| ShutdownWork {
+                is_checkpointed: data.control.state == ControlState::ShutDown,
+                unarchived: (archives && process.phase == Phase::Production).then_some(data.archive_status.ready.len()),
+                archiver_output: 0,
+                has_senders: process.consumer.is_some() || !process.walsenders.is_empty(),
+                has_logical_senders: process.consumer.is_some(),
+            })
+        })?
     }
 }
 
@@ -230,6 +207,7 @@ impl PostgresProcess for LocalServer {
         let is_standby = role != Role::Primary;
         if is_standby {
             self.act("starts as a standby");
+            self.pin_timeline();
             self.world.lock().check_start_in_recovery(self.me);
         } else {
             self.act("starts as a primary");
@@ -256,16 +234,41 @@ impl PostgresProcess for LocalServer {
     }
 
     async fn blocking_wal_senders(&self) -> Vec<WalSender> {
-        Vec::new()
+        let blocking = self.process(|process, data, now| {
+            let mut senders = status::wal_senders(process, data);
+            // A physical sender waits for the shutdown checkpoint, and only then holds up the shutdown.
+            let is_checkpointed = data.control.state == ControlState::ShutDown;
+            senders.retain(|sender| sender.is_logical || (is_checkpointed && sender.has_backlog));
+            process.stopping.is_some_and(|stop| now >= stop.clients_gone_at).then_some(senders)
+        });
+        blocking.flatten().unwrap_or_default()
     }
 
-    async fn end_wal_sender(&self, _: i32) {}
+    async fn end_wal_sender(&self, pid: i32) {
+        let has_ended = self.change(|server, _, _| {
+            let process = server.process.as_mut().filter(|process| !process.hung)?;
+            process.walsenders.retain(|name, sender| status::sender_pid(name, sender) != pid);
+            process.consumer.take_if(|_| pid == CONSUMER_PID)
+        });
+        if has_ended.is_some() {
+            self.world.lock().record(Event::SenderEnded(self.me));
+        }
+    }
 
+    /// An immediate shutdown also ends a hung server here, and takes as long as a kill.
     async fn fence(&self, deadline: Deadline) -> bool {
         self.stop(StopRequest::immediate(deadline.remaining()), None).await != StopOutcome::Failed
     }
 
-    fn halt(&self) {}
+    /// The simulation drops the engine also when it kills the agent, but a killed process would run no destructor.
+    fn halt(&self) {
+        self.change(|server, rng, _| {
+            if server.is_engine_dropped && !server.unstoppable && !server.frozen {
+                server.crash(rng);
+                server.orphan = None;
+            }
+        });
+    }
 
     async fn kill_orphans(&self, _: Deadline) -> bool {
         self.change(|server, _, _| {
@@ -328,6 +331,7 @@ impl PostgresReplication for LocalServer {
         let wanted = plan.upstream.as_ref().map(|upstream| upstream.name.as_str());
         self.inspect(|server, _| match &server.data {
             Some(data) if !data.standby => RecoveryDiff::Restart,
+            Some(data) if data.pinned_timeline.is_some() && server.cluster_timeline > data.pinned_timeline => RecoveryDiff::Restart,
             Some(data) if data.upstream == wanted && data.slot == plan.slot => RecoveryDiff::None,
             _ => RecoveryDiff::Reload,
         })
@@ -344,11 +348,23 @@ impl PostgresReplication for LocalServer {
         query(self, &upstream.name, deadline, |_, _| ()).await.is_some()
     }
 
-    async fn missing_segment(&self, _: &Upstream, _: Option<Lsn>, _: &Cancel) -> Result<Option<MissingSegment>, OperationFailed> {
-        Ok(None)
+    async fn missing_segment(&self, upstream: &Upstream, _: Option<Lsn>, _: &Cancel) -> Result<Option<MissingSegment>, OperationFailed> {
+        let failed = || OperationFailed("a server does not respond".to_owned());
+        let own = self.inspect(|server, _| server.data.clone()).ok_or_else(failed)?;
+        // Other rules handle a standby that has diverged.
+        let lacks_wal = |_: &Process, theirs: &Data| {
+            theirs.system_id == own.system_id && theirs.wal.continues(&own.wal) && theirs.has_removed_wal_for(&own)
+        };
+        let is_removed = query(self, &upstream.name, Deadline::after(START_TIMEOUT), lacks_wal).await.ok_or_else(failed)?;
+        let is_archived = self.inspect(|server, _| server.restores) && self.world.lock().archive.beyond(&own).is_some();
+        let is_missing = is_removed && !is_archived;
+        self.change(|server, _, _| server.found_wal_missing = is_missing);
+        Ok(is_missing.then(|| MissingSegment { name: format!("{:X}", number_of(own.wal.end())), archive_is_silent: false }))
     }
 
-    fn set_cluster_timeline(&self, _: Option<Timeline>) {}
+    fn set_cluster_timeline(&self, timeline: Option<Timeline>) {
+        self.change(|server, _, _| server.cluster_timeline = timeline.map(|timeline| timeline.0));
+    }
 
     async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
         let upstream = plan.upstream.as_ref().and_then(|upstream| crate::name_of(&upstream.name));
@@ -428,7 +444,13 @@ impl PostgresReplication for LocalServer {
     async fn resume_replay(&self, _: Deadline) {}
 
     async fn end_replay_conflict(&self, _: Deadline) -> bool {
-        false
+        let has_conflict = self.process(|process, data, _| !process.hung && process.is_replay_blocked(data)) == Some(true);
+        if has_conflict {
+            self.change(|server, _, _| server.process.iter_mut().for_each(|process| process.has_blocking_query = false));
+            self.note("ends the queries that block replay");
+            self.world.lock().record(Event::ConflictEnded(self.me));
+        }
+        has_conflict
     }
 
     async fn write_wal_record(&self, _: Deadline) {
@@ -441,14 +463,17 @@ impl PostgresReplication for LocalServer {
         });
     }
 
-    async fn write_wal_marker(&self, _: bool, deadline: Deadline) -> Option<Lsn> {
+    async fn write_wal_marker(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
         let flushed = self.process(|process, data, now| process.is_writable(now).then_some(data.wal.flushed))??;
         self.write_wal_record(deadline).await;
+        if switch_segment {
+            self.switch_segment();
+        }
         Some(Lsn(flushed + 1))
     }
 
     async fn replication_connections(&self, _: Deadline) -> Option<Vec<ReplicationConnection>> {
-        None
+        self.process(|process, data, _| process.accepts_queries().then(|| status::connections(process, data)))?
     }
 
     async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
@@ -602,87 +627,16 @@ impl PostgresData for LocalServer {
     }
 }
 
-#[async_trait]
-impl PostgresArchive for LocalServer {
-    async fn archives_wal(&self) -> bool {
-        false
-    }
-
-    async fn archive_shutdown_checkpoint(&self, _: &Cancel) -> Result<(), OperationFailed> {
-        Err(OperationFailed("there is no archive".to_owned()))
-    }
-
-    async fn tend_archive(&self, _: &ArchiveWork, _: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
-        Ok(None)
-    }
-
-    async fn first_unarchived(&self, _: Lsn) -> Option<Lsn> {
-        None
-    }
-}
-
-#[async_trait]
-impl PostgresSlots for LocalServer {
-    async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
-        query(self, &upstream.name, deadline, |_, data| data.slots.contains_key(slot)).await
-    }
-
-    async fn has_synchronized_slot(&self, _: &Upstream, _: &str, _: Deadline) -> bool {
-        false
-    }
-
-    async fn oldest_wal(&self, _: Lsn) -> Option<Lsn> {
-        None
-    }
-
-    async fn leftover_failover_slots(&self, _: Deadline) -> Vec<String> {
-        Vec::new()
-    }
-
-    async fn failover_slots(&self, _: Deadline) -> Vec<String> {
-        Vec::new()
-    }
-
-    async fn apply_slots(&self, plan: &SlotPlan, _: Deadline) -> Vec<SlotObservation> {
-        if !plan.drop.is_empty() {
-            let dropped: Vec<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
-            self.act(&format!("drops the slots {dropped:?}"));
-            dropped.iter().for_each(|slot| self.world.lock().check_slot_dropped(self.me, slot));
-        }
-        self.change(|server, _, _| {
-            let (Some(data), Some(process)) = (&mut server.data, &server.process) else { return Vec::new() };
-            let dropped: BTreeSet<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
-            data.slots.retain(|name, _| !dropped.contains(name.as_str()) || process.walsenders.contains_key(name.as_str()));
-            for name in &plan.create {
-                data.slots.entry(name.clone()).or_insert(data.wal.replayed);
-            }
-            for (name, target) in &plan.advance {
-                if let Some(position) = data.slots.get_mut(name) {
-                    *position = (*position).max(target.0);
-                }
-            }
-            status::physical_slots(data, process)
-        })
-    }
-
-    async fn tend_logical_slots(&self, _: &LogicalWork, _: &Cancel) -> LogicalReport {
-        LogicalReport::default()
-    }
-
-    async fn read_logical_slots(&self, _: &Upstream, _: &[LogicalSlot], _: Deadline) -> Result<Vec<SlotState>, OperationFailed> {
-        Ok(Vec::new())
-    }
-
-    async fn write_logical_slots(&self, _: Vec<SlotState>) -> Result<(), OperationFailed> {
-        Ok(())
-    }
-
-    async fn enforce_feedback(&self, _: bool) -> Result<(), OperationFailed> {
-        Ok(())
-    }
-}
-
 impl LocalServer {
+    /// Keeps a standby that restores from the archive on the cluster's timeline, if the archive has a later one.
+    fn pin_timeline(&self) {
+        let newest = self.world.lock().archive.newest_timeline();
+        self.change(|server, _, _| {
+            let Some(data) = server.data.as_mut().filter(|_| server.restores) else { return };
+            data.pinned_timeline = server.cluster_timeline.map(|cluster| cluster.max(data.wal.timeline)).filter(|wanted| *wanted < newest);
+        });
+    }
+
     async fn stop_server(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
         // A leader that has lost the store gives up its lease.
         if matches!(request.hook, StopHook::RunUntil(_)) {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::wal::{Kind, Record, Wal};
+use super::archiver::ArchiveStatus;
+use super::consumer::ConsumerSlot;
+use super::wal::{FIRST_POSITION, Kind, Record, Wal};
 use crate::Name;
 
 /// The major version that every cluster starts with.
@@ -73,6 +75,12 @@ pub struct Data {
     pub known_timeline: u32,
     /// The physical slots, each with its consumer's position.
     pub slots: BTreeMap<String, u64>,
+    pub consumer_slot: Option<ConsumerSlot>,
+    pub archive_status: ArchiveStatus,
+    /// The start of the WAL that the server can still send.
+    pub oldest_wal: u64,
+    /// `recovery_target_timeline`, unless that is `latest`.
+    pub pinned_timeline: Option<u32>,
 }
 
 impl Data {
@@ -102,6 +110,10 @@ impl Data {
             store_marker: None,
             known_timeline: 1,
             slots: BTreeMap::new(),
+            consumer_slot: None,
+            archive_status: ArchiveStatus::default(),
+            oldest_wal: FIRST_POSITION,
+            pinned_timeline: None,
         }
     }
 
@@ -114,10 +126,23 @@ impl Data {
     pub fn copy_of(source: &Self) -> Self {
         let mut copy =
             Self { standby: false, label: true, copied: true, upstream: None, slot: None, slots: BTreeMap::new(), ..source.clone() };
+        copy.drop_local_state();
         copy.wal.truncate(source.wal.flushed);
         copy.control.minimum = copy.wal.end();
         copy.control.minimum_timeline = copy.wal.timeline;
         copy
+    }
+
+    /// Removes what neither `pg_basebackup` nor `pg_rewind` keeps.
+    pub fn drop_local_state(&mut self) {
+        self.consumer_slot = None;
+        self.archive_status = ArchiveStatus::default();
+        self.pinned_timeline = None;
+    }
+
+    /// Whether a standby with the data `own` needs WAL that this server has removed.
+    pub fn has_removed_wal_for(&self, own: &Self) -> bool {
+        own.wal.end() < self.oldest_wal
     }
 
     /// Returns the result of `pg_upgrade` on this data. The records keep their hashes, which identify the rows.

@@ -1,6 +1,8 @@
 //! The simulated PostgreSQL, network and trace. These modules do not depend on the agents.
 
+pub mod archiver;
 pub mod checkpointer;
+pub mod consumer;
 pub mod data;
 pub mod network;
 pub mod server;

@@ -9,6 +9,7 @@ use ha_engine::ports::StopMode;
 use ha_engine::ports::SyncWord;
 
 use super::checkpointer::{Checkpointer, Load};
+use super::consumer::ConsumerSender;
 use super::data::{ControlState, Data, OperationFiles};
 use super::wal::Kind;
 use super::watch::Watched;
@@ -112,6 +113,11 @@ pub struct Process {
     pub hung: bool,
     /// See [`FaultKind::PostmasterHangs`](crate::FaultKind::PostmasterHangs).
     pub postmaster_hung: bool,
+    pub consumer: Option<ConsumerSender>,
+    pub archiver_busy_until: Duration,
+    pub is_archiver_failing: bool,
+    /// See [`FaultKind::QueryBlocksReplay`](crate::FaultKind::QueryBlocksReplay).
+    pub has_blocking_query: bool,
 }
 
 impl Process {
@@ -125,6 +131,16 @@ impl Process {
         self.stopping.is_none()
             && !self.hung
             && matches!(self.phase, Phase::Production | Phase::Recovery { accepting: true, .. } | Phase::Promoting { .. })
+    }
+
+    /// Whether a query keeps this standby from replaying the WAL that it has.
+    pub fn is_replay_blocked(&self, data: &Data) -> bool {
+        self.has_blocking_query && data.wal.replayed < data.wal.flushed
+    }
+
+    /// Whether the archiver has files left that it can archive.
+    pub fn has_archiver_work(&self, data: &Data) -> bool {
+        self.phase == Phase::Production && !data.archive_status.ready.is_empty() && !self.is_archiver_failing
     }
 
     /// Returns the `sync_state` of the standby `name`, as in `pg_stat_replication`.
@@ -225,8 +241,16 @@ pub struct Server {
     pub reloads_at: Duration,
     /// Whether the agent has, since the last start, compared histories with a leader that really lacks some of this WAL.
     pub found_diverged: bool,
+    /// The last probe since the last start has found that neither the upstream nor the archive has the WAL that this standby needs.
+    pub found_wal_missing: bool,
     /// Since the last start, a comparison has read a timeline and a position that do not belong together.
     pub had_torn_read: bool,
+    /// The timeline that the agent has read from the store.
+    pub cluster_timeline: Option<u32>,
+    /// The agent has left a setting out of the files, because the server rejected it.
+    pub has_withheld_setting: bool,
+    /// The engine is being dropped inside a process that keeps running, so its destructors run.
+    pub is_engine_dropped: bool,
     pub faults: PersistentFaults,
     processes: u64,
 }
@@ -261,7 +285,11 @@ impl Server {
             replays_slowly: false,
             reloads_at: Duration::ZERO,
             found_diverged: false,
+            found_wal_missing: false,
             had_torn_read: false,
+            cluster_timeline: None,
+            has_withheld_setting: false,
+            is_engine_dropped: false,
             faults: PersistentFaults::default(),
             processes: 0,
         }
@@ -309,7 +337,7 @@ impl Server {
             return true;
         }
         self.processes += 1;
-        (self.found_diverged, self.had_torn_read) = (false, false);
+        (self.found_diverged, self.found_wal_missing, self.had_torn_read) = (false, false, false);
         (data.standby, data.label) = (standby, false);
         let clean = matches!(data.control.state, ControlState::ShutDown | ControlState::ShutDownInRecovery);
         let redo = now
@@ -332,6 +360,10 @@ impl Server {
             id: self.processes,
             hung: false,
             postmaster_hung: false,
+            consumer: None,
+            archiver_busy_until: now,
+            is_archiver_failing: false,
+            has_blocking_query: false,
             started_at: i64::try_from(now.as_secs()).unwrap_or(i64::MAX),
             launched_at: now,
             phase,
@@ -403,6 +435,7 @@ impl Server {
         // A server in crash recovery has no sessions, and a postmaster that is shutting down accepts none.
         let has_clients = !matches!(process.phase, Phase::CrashRecovery { .. });
         process.stopping = Some(Stopping { clients_gone_at: if has_clients { clients_gone_at } else { now }, ..stopping });
+        process.has_blocking_query = false;
         process.hung &= mode == StopMode::Fast;
         process.receiver.connection = None;
         self.changed();
@@ -486,7 +519,7 @@ impl Server {
                 if disk {
                     data.wal.flushed = data.wal.end();
                 }
-                if redo_until <= now {
+                if redo_until <= now && !process.has_blocking_query {
                     process.replays_own_log &= self.replays_slowly;
                     data.wal.replayed = if process.replays_own_log { data.control.minimum.min(data.wal.flushed) } else { data.wal.flushed };
                     if !accepting && data.wal.replayed >= data.control.minimum {
@@ -501,6 +534,7 @@ impl Server {
                     data.control.minimum_timeline = data.wal.timeline;
                 }
             }
+            Phase::Promoting { .. } if process.is_replay_blocked(data) => {}
             Phase::Promoting { until } if until <= now && disk && !self.faults.promotion_stalls && !self.faults.slow_command => {
                 data.wal.flush();
                 if data.wal.end() < data.control.minimum {
@@ -518,6 +552,7 @@ impl Server {
                 // Until the first checkpoint, only the minimum recovery point shows the new timeline in the control file.
                 (data.control.minimum, data.control.minimum_timeline) = (data.wal.end(), data.wal.timeline);
                 data.standby = false;
+                process.has_blocking_query = false;
                 (process.phase, process.accepting_since) = (Phase::Production, now);
                 events.push(ServerEvent::Promoted { timeline: data.wal.timeline, at });
                 changed = true;
@@ -585,6 +620,12 @@ impl Server {
             return false;
         };
         let primary = process.phase == Phase::Production;
+        // The shutdown checkpoint follows the exit of a logical WAL sender, which waits for the confirmation of all changes.
+        let is_confirmed = data.consumer_slot.is_none_or(|slot| slot.confirmed >= data.wal.flushed);
+        process.consumer.take_if(|_| now >= stop.clients_gone_at && is_confirmed);
+        if stop.mode == StopMode::Fast && process.consumer.is_some() {
+            return false;
+        }
         let mut changed = false;
         if stop.mode == StopMode::Fast && now >= stop.checkpoint_at && disk && data.control.state == ControlState::InProduction && primary {
             data.wal.flush();
@@ -592,7 +633,9 @@ impl Server {
             changed = true;
         }
         let shipped = process.walsenders.values().all(|sender| sender.flushed >= data.wal.end());
-        let waits = stop.mode == StopMode::Fast && primary && (!shipped || data.control.state != ControlState::ShutDown);
+        let waits = stop.mode == StopMode::Fast
+            && primary
+            && (!shipped || process.has_archiver_work(data) || data.control.state != ControlState::ShutDown);
         if now < stop.gone_at || (!disk && stop.mode == StopMode::Fast) || waits {
             return changed;
         }
@@ -621,6 +664,9 @@ pub struct PersistentFaults {
     /// See [`FaultKind::SlowCheckpoints`](crate::FaultKind::SlowCheckpoints). The server stays healthy.
     pub slow_checkpoints: Option<Load>,
     pub longest_lease: Option<Duration>,
+    pub cut_from_repository: bool,
+    pub slow_archiver: bool,
+    pub rejects_setting: bool,
 }
 
 impl PersistentFaults {

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use ha_engine::decide::observation::{Monitor, PrimaryMonitor, SlotObservation, StandbyMonitor};
-use ha_engine::ports::Walsender;
-use ha_engine::ports::{ControlData, ShutdownPosition};
+use ha_engine::ports::{ControlData, ReplicationConnection, ShutdownPosition, WalSender, Walsender};
 
 use super::data::{Control, Data};
-use super::server::{Phase, Process};
+use super::server::{self, Phase, Process, REPLICATION_TIMEOUT};
 use super::wal::Wal;
 
 /// Returns the final WAL position of a cleanly stopped primary.
@@ -47,8 +46,8 @@ pub fn monitor(process: &Process, data: &Data, restores: bool, now: Duration) ->
     }
 }
 
-/// Returns the physical slots, as in `pg_replication_slots`.
-pub fn physical_slots(data: &Data, process: &Process) -> Vec<SlotObservation> {
+/// Returns the slots, as in `pg_replication_slots`.
+pub fn slots(data: &Data, process: &Process) -> Vec<SlotObservation> {
     let slot = |(name, position): (&String, &u64)| SlotObservation {
         name: name.clone(),
         logical: false,
@@ -61,7 +60,7 @@ pub fn physical_slots(data: &Data, process: &Process) -> Vec<SlotObservation> {
         confirmed_flush_lsn: None,
         lost: false,
     };
-    data.slots.iter().map(slot).collect()
+    data.slots.iter().map(slot).chain(data.consumer_slot.and_then(|slot| slot.observed(process.consumer.is_some()))).collect()
 }
 
 /// Returns the lines of the timeline history file.
@@ -79,7 +78,7 @@ pub fn history_lines(wal: &Wal) -> Vec<HistoryLine> {
 /// Returns the streaming standbys of a primary, as in `pg_stat_replication`.
 pub fn walsenders(process: &Process) -> Vec<Walsender> {
     let streaming = process.walsenders.iter().filter(|(_, sender)| sender.caught_up);
-    let show = |(name, sender): (&crate::Name, &super::server::Walsender)| {
+    let show = |(name, sender): (&crate::Name, &server::Walsender)| {
         let position = |lsn| sender.reported.then_some(Lsn(lsn));
         Walsender {
             application_name: (*name).to_owned(),
@@ -90,6 +89,47 @@ pub fn walsenders(process: &Process) -> Vec<Walsender> {
         }
     };
     streaming.map(show).collect()
+}
+
+/// Returns the process ID of the WAL sender that serves the standby `name`.
+pub fn sender_pid(name: &str, sender: &server::Walsender) -> i32 {
+    let node = crate::NODES.iter().position(|node| *node == name).unwrap_or_default();
+    i32::try_from(sender.process * 10 + node as u64).unwrap_or(i32::MAX)
+}
+
+/// Returns the slot that the standby `name` uses.
+fn slot_of(name: &str, data: &Data) -> Option<String> {
+    data.slots.contains_key(name).then(|| name.to_owned())
+}
+
+/// Returns the connections of the streaming standbys.
+pub fn connections(process: &Process, data: &Data) -> Vec<ReplicationConnection> {
+    let streaming = process.walsenders.iter().filter(|(_, sender)| sender.caught_up);
+    let connections = streaming.map(|(name, sender)| ReplicationConnection {
+        pid: sender_pid(name, sender),
+        application_name: (*name).to_owned(),
+        address: Some((*name).to_owned()),
+        slot: slot_of(name, data),
+        flushed: sender.reported.then_some(Lsn(sender.flushed)),
+    });
+    connections.collect()
+}
+
+/// Returns the WAL senders of the standbys and of the consumer.
+pub fn wal_senders(process: &Process, data: &Data) -> Vec<WalSender> {
+    let physical = process.walsenders.iter().map(|(name, sender)| WalSender {
+        pid: sender_pid(name, sender),
+        application_name: (*name).to_owned(),
+        address: Some((*name).to_owned()),
+        slot: slot_of(name, data),
+        has_backlog: sender.flushed < data.wal.flushed,
+        sent: Lsn(sender.written),
+        confirmed: Lsn(sender.flushed),
+        timeout: Some(REPLICATION_TIMEOUT),
+        ..WalSender::default()
+    });
+    let logical = data.consumer_slot.zip(process.consumer).map(|(slot, sender)| slot.wal_sender(sender, data.wal.flushed));
+    physical.chain(logical).collect()
 }
 
 /// Returns the output of `pg_controldata`.

@@ -8,6 +8,7 @@ use ha_engine::admin::{RecoveryTarget, Request};
 use super::{Simulation, operators, rollback};
 use crate::model::data::{Data, OLD_MAJOR};
 use crate::model::network::{LinkQuality, PLANES, Plane};
+use crate::model::server::Phase;
 use crate::scenario::faults::{FaultKind, Target};
 use crate::world::{Inner, StoreMode};
 use crate::{Name, STORE};
@@ -81,7 +82,14 @@ impl FaultKind {
             Self::AgentStalls(Target::Node(node)) => sim.host(node).stall(begins),
             Self::AgentEnds(Target::Node(node)) if begins => sim.host(node).end(),
             Self::AgentDies(Target::Node(node)) if begins => sim.host(node).kill(),
-            Self::AgentEnds(Target::Node(node)) | Self::AgentDies(Target::Node(node)) => sim.start_agent(node),
+            Self::EngineDropped(Target::Node(node)) if begins => {
+                sim.with_server(node, |server| server.is_engine_dropped = true);
+                sim.host(node).kill();
+                sim.with_server(node, |server| server.is_engine_dropped = false);
+            }
+            Self::AgentEnds(Target::Node(node)) | Self::AgentDies(Target::Node(node)) | Self::EngineDropped(Target::Node(node)) => {
+                sim.start_agent(node)
+            }
             Self::PostgresDies(Target::Node(node)) if begins => sim.crash_server(node),
             Self::MachineDies(Target::Node(node)) => {
                 if begins {
@@ -136,6 +144,21 @@ impl FaultKind {
             }),
             Self::ClockJumps(Target::Node(node), seconds) => sim.host(node).set_wall_clock(if begins { seconds } else { 0 }),
             Self::NoWatchdog(Target::Node(node)) => sim.world.lock().fencing.entry(node).or_default().device.broken = begins,
+            Self::SettingRejected(Target::Node(node)) => sim.with_server(node, |server| {
+                server.faults.rejects_setting = begins;
+                server.has_withheld_setting |= begins;
+            }),
+            Self::QueryBlocksReplay(Target::Node(node)) => sim.with_server(node, |server| {
+                if let Some(process) = &mut server.process {
+                    process.has_blocking_query = begins && process.accepts_queries() && matches!(process.phase, Phase::Recovery { .. });
+                }
+            }),
+            Self::WalRemoved(Target::Node(node)) if begins => {
+                sim.with_server(node, |server| server.data.iter_mut().for_each(|data| data.oldest_wal = data.wal.replayed));
+            }
+            Self::ConsumerStalls => sim.world.lock().consumer.is_stalled = begins,
+            Self::CutFromRepository(Target::Node(node)) => sim.with_server(node, |server| server.faults.cut_from_repository = begins),
+            Self::SlowArchiver(Target::Node(node)) => sim.with_server(node, |server| server.faults.slow_archiver = begins),
             Self::Switchover if begins => operators::switchover(sim, None, true),
             Self::SwitchoverTo(Target::Node(node)) if begins => operators::switchover(sim, Some(node), true),
             Self::SwitchoverScheduled(Target::Node(node), seconds) if begins => operators::schedule_switchover(sim, node, seconds),

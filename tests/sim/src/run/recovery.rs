@@ -24,7 +24,7 @@ pub(crate) fn run_with_repairs(sim: &mut Simulation, limit: Duration, mut done: 
             return false;
         }
         for node in sim.names() {
-            if is_beyond_repair(sim, node) {
+            if is_beyond_repair(sim, node) || cannot_become_consistent(sim, node) {
                 reinitialize(sim, node, Exemption::OperatorReinitializes);
             }
         }
@@ -58,6 +58,15 @@ fn is_beyond_repair(sim: &Simulation, node: Name) -> bool {
     }
     let collides = own.wal.timeline == theirs.timeline || own.wal.timeline_collision_with(theirs).is_some();
     differs && (!sim.scenario().use_pg_rewind || collides)
+}
+
+/// Whether `node` does not accept connections, and its agent has rightly reported that the WAL is gone.
+fn cannot_become_consistent(sim: &mut Simulation, node: Name) -> bool {
+    let is_stuck = {
+        let server = &sim.world.lock().servers[node];
+        server.found_wal_missing && server.process.as_ref().is_some_and(|process| !process.accepts_queries())
+    };
+    is_stuck && journal_contains(sim, node, |record| record.facts.iter().any(|fact| fact.name == "code" && fact.value == "missing_wal"))
 }
 
 fn reinitialize(sim: &mut Simulation, node: Name, exemption: Exemption) {

@@ -119,6 +119,20 @@ pub enum FaultKind {
     ShortLeases(Target, u64),
     /// The watchdog device cannot be opened.
     NoWatchdog(Target),
+    /// The program that embeds the engine drops it without a shutdown. It starts another when the fault ends.
+    EngineDropped(Target),
+    /// The server rejects a configured value until the fault ends.
+    SettingRejected(Target),
+    /// A query on the standby blocks its replay, until the fault or the query ends.
+    QueryBlocksReplay(Target),
+    /// The server removes its WAL, whatever the slots need, as it does at `max_slot_wal_keep_size`.
+    WalRemoved(Target),
+    /// The logical consumer neither applies nor confirms changes, and does not reconnect.
+    ConsumerStalls,
+    /// The node cannot reach the repository.
+    CutFromRepository(Target),
+    /// The node's archiver is only three times as fast as the clients.
+    SlowArchiver(Target),
 
     // ---- operator actions ---------------------------------------------------------------------------------------------
     /// The operator requests a switchover to the best candidate.
@@ -226,6 +240,12 @@ impl FaultKind {
             | Self::SlowCheckpoints(target, _)
             | Self::ClockJumps(target, _)
             | Self::NoWatchdog(target)
+            | Self::EngineDropped(target)
+            | Self::SettingRejected(target)
+            | Self::QueryBlocksReplay(target)
+            | Self::WalRemoved(target)
+            | Self::CutFromRepository(target)
+            | Self::SlowArchiver(target)
             | Self::PostgresHangs(target)
             | Self::PostmasterHangs(target)
             | Self::PromotionRejected(target)
@@ -246,6 +266,7 @@ impl FaultKind {
             | Self::StoreSlow(_)
             | Self::StoreRestored(_)
             | Self::StoreWiped(_)
+            | Self::ConsumerStalls
             | Self::Switchover
             | Self::ClusterPromoted
             | Self::Upgrade
@@ -271,6 +292,7 @@ impl FaultKind {
             Self::AgentStalls(target)
             | Self::AgentDies(target)
             | Self::AgentEnds(target)
+            | Self::EngineDropped(target)
             | Self::MachineDies(target)
             | Self::MachineSleeps(target) => Some(Some(target)),
             Self::StoreSilent | Self::StoreRefuses | Self::StoreSlow(_) => Some(None),

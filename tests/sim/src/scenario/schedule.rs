@@ -12,6 +12,7 @@ use super::trigger::{TRANSITIONS, Transition, Trigger};
 use super::{Scenario, incidents};
 use crate::Name;
 use crate::model::checkpointer::Load;
+use crate::model::consumer::ConsumerKind;
 use crate::model::network::PLANES;
 
 /// Adds the faults to `scenario`: its seed's [incident](incidents), then faults at random times and at transitions.
@@ -136,6 +137,49 @@ fn add_slow_store(rng: &mut Rng, scenario: &mut Scenario, begin: Duration) {
         let at = begin + scenario.span.mul_f64(rng.f64());
         scenario.faults.push(Fault { at, lasts: millis(rng, 20_000..120_000), kind: FaultKind::StoreSlow(rng.u32(1..=2)) });
     }
+}
+
+/// Adds what reads WAL and can fall behind: a repository to the backups of `init`'s settings and of half of the others, and in one of
+/// eight histories each, a logical consumer, a query that blocks replay, and a standby whose WAL is removed.
+pub(crate) fn add_wal_readers(rng: &mut Rng, scenario: &mut Scenario) {
+    // The model of an upgrade or a restore has no stanza and no slots, and a standby cluster has no primary.
+    if scenario.has_operation() || scenario.setup.standby {
+        return;
+    }
+    let (nodes, span) = (scenario.names(), scenario.span);
+    let begin = scenario.faults.last().map_or(Duration::ZERO, |last| last.at.saturating_sub(span));
+    let node = |rng: &mut Rng| Target::Node(nodes[rng.usize(..nodes.len())]);
+    let mut lagging = Vec::new();
+    if scenario.setup.backups && (scenario.is_from_init || rng.bool()) {
+        scenario.setup.repository = true;
+        lagging.extend([FaultKind::CutFromRepository(Target::Leader), FaultKind::SlowArchiver(target(rng, nodes))]);
+    }
+    match rng.u8(0..8) {
+        0 => {
+            scenario.setup.consumer = rng.choice([ConsumerKind::Plain, ConsumerKind::Failover]);
+            lagging.push(FaultKind::ConsumerStalls);
+        }
+        1 => lagging.extend([FaultKind::QueryBlocksReplay(Target::Replica), FaultKind::QueryBlocksReplay(node(rng))]),
+        2 => {
+            scenario.setup.replaces_stale_data = true;
+            let at = begin + span.mul_f64(rng.f64());
+            scenario.faults.push(Fault { at, lasts: millis(rng, 10_000..30_000), kind: FaultKind::CutReplication(node(rng)) });
+            scenario.faults.push(Fault {
+                at: at + millis(rng, 2_000..10_000),
+                lasts: Duration::ZERO,
+                kind: FaultKind::WalRemoved(Target::Leader),
+            });
+        }
+        3 => lagging.extend([FaultKind::SettingRejected(node(rng)), FaultKind::EngineDropped(target(rng, nodes))]),
+        _ => {}
+    }
+    for kind in lagging {
+        let at = begin + span.mul_f64(rng.f64());
+        scenario.faults.push(Fault { at, lasts: millis(rng, 10_000..80_000), kind });
+        let change = rng.choice([FaultKind::Switchover, FaultKind::AgentEnds(Target::Leader), FaultKind::MachineDies(Target::Leader)]);
+        scenario.faults.extend(change.map(|kind| Fault { at: at + millis(rng, 0..20_000), lasts: millis(rng, 5_000..50_000), kind }));
+    }
+    scenario.faults.sort_by_key(|fault| fault.at);
 }
 
 /// Draws a fault that the next transition `on` after `from` triggers.

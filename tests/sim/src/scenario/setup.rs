@@ -6,6 +6,7 @@ use ha_engine::settings::{WatchdogMode, WatchdogSettings};
 use serde_json::{Map, Value, json};
 
 use crate::Name;
+use crate::model::consumer::ConsumerKind;
 
 /// The name of the permanent slot, if the setup has one.
 pub const PERMANENT_SLOT: &str = "keep";
@@ -48,6 +49,11 @@ pub struct Setup {
     pub permanent_slot: bool,
     /// Whether a backup is due every minute.
     pub backups: bool,
+    /// Whether the servers archive to a repository, which also takes the backups. Otherwise a backup runs a command.
+    pub repository: bool,
+    pub consumer: Option<ConsumerKind>,
+    /// `quorate.reinit_on_missing_wal`
+    pub replaces_stale_data: bool,
     /// Whether this is a standby cluster, which follows another cluster's primary.
     pub standby: bool,
     pub tags: Vec<(Name, Tag)>,
@@ -63,6 +69,9 @@ impl Default for Setup {
             watchdog: WatchdogMode::Off,
             permanent_slot: false,
             backups: false,
+            repository: false,
+            consumer: None,
+            replaces_stale_data: false,
             standby: false,
             tags: Vec::new(),
             sites: &[],
@@ -82,10 +91,9 @@ impl Setup {
                 _ => WatchdogMode::Off,
             },
             permanent_slot: rng.u8(0..4) == 0,
-            backups: false,
             standby: rng.u8(0..10) == 0,
             tags: tags(rng, nodes),
-            sites: &[],
+            ..Self::default()
         }
     }
 
@@ -97,7 +105,9 @@ impl Setup {
             Self { lease_guard: usual.lease_guard, ..self.clone() },
             Self { watchdog: usual.watchdog, ..self.clone() },
             Self { permanent_slot: usual.permanent_slot, ..self.clone() },
-            Self { backups: usual.backups, ..self.clone() },
+            Self { backups: usual.backups, repository: usual.repository, ..self.clone() },
+            Self { repository: usual.repository, ..self.clone() },
+            Self { consumer: usual.consumer, ..self.clone() },
             Self { standby: usual.standby, ..self.clone() },
         ];
         for index in 0..self.tags.len() {
@@ -120,6 +130,12 @@ impl Setup {
         }
         if self.backups {
             own["backup_schedule"] = json!("* * * * *");
+        }
+        if self.repository {
+            own["backup_retention_days"] = json!(7);
+        }
+        if self.replaces_stale_data {
+            own["reinit_on_missing_wal"] = json!(true);
         }
         settings.insert("quorate".to_owned(), own);
         if self.standby {

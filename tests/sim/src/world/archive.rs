@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Inner;
 use crate::Name;
+use crate::model::data::Data;
 use crate::model::server::{Phase, RETRY, Server};
 use crate::model::wal::Wal;
 
@@ -19,9 +20,14 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Returns the WAL of the newest timeline that continues from the end of `own`.
-    fn beyond(&self, own: &Wal) -> Option<&Wal> {
-        self.logs.values().rev().find(|log| log.end() > own.end() && log.continues(own))
+    /// Returns the WAL of the newest timeline that continues from the end of `own`, and that its target timeline allows.
+    pub fn beyond(&self, own: &Data) -> Option<&Wal> {
+        let mut allowed = self.logs.range(..=own.pinned_timeline.unwrap_or(u32::MAX)).rev().map(|(_, log)| log);
+        allowed.find(|log| log.end() > own.wal.end() && log.continues(&own.wal))
+    }
+
+    pub fn newest_timeline(&self) -> u32 {
+        self.logs.keys().next_back().copied().unwrap_or(1)
     }
 }
 
@@ -70,7 +76,7 @@ pub fn step(world: &mut Inner) {
             continue;
         }
         process.receiver.next_attempt = *now + RETRY;
-        if let Some(log) = archive.beyond(&data.wal) {
+        if let Some(log) = archive.beyond(data) {
             if !data.wal.agrees_with(log) {
                 damaged.push(server.name);
                 continue;

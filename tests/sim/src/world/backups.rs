@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ha_engine::admin::{Backups as Stored, Operation};
+use ha_engine::admin::{BackupReason, Backups as Stored, Operation};
 
 use super::exemption::Exemption;
 use super::{GUARD, Inner, RESUME_GRACE};
@@ -24,6 +24,8 @@ pub(crate) struct Run {
     id: u64,
     /// The last upgrade or restore that has ended. Each needs a backup of its own, even one that was rolled back.
     operation: Option<u64>,
+    /// Whether it replaces backups that no longer reach the end of the archive.
+    is_repair: bool,
 }
 
 #[derive(Debug)]
@@ -73,10 +75,12 @@ impl Inner {
         };
         let operation = self.json("operation").and_then(|record| serde_json::from_value::<Operation>(record["operation"].clone()).ok());
         let operation = operation.filter(|operation| operation.phase.has_ended()).map(|operation| operation.id);
-        let run = Run { node, minute: claim.started().as_second() / 60, id: claim.id, operation };
+        let is_repair = matches!(claim.reason, BackupReason::ArchiveGap | BackupReason::Replacement);
+        let run = Run { node, minute: claim.started().as_second() / 60, id: claim.id, operation, is_repair };
         let repeated =
             self.checker.backups.last_success.as_ref().filter(|last| (last.run.minute, last.run.operation) == (run.minute, operation));
-        if let Some(last) = repeated {
+        // A gap in the archive needs one more.
+        if let Some(last) = repeated.filter(|last| !is_repair || last.run.is_repair) {
             let exemption = self.stale_store().or(Exemption::BackupUnrecorded.when(last.is_interrupted && !last.is_recorded));
             self.report(exemption, format!("SAF29: {node} begins a second backup for one due time"));
         }

@@ -11,6 +11,7 @@ use crate::Name;
 use crate::model::data::{ControlState, Data};
 use crate::scenario::Scenario;
 use crate::scenario::changes::StoreKey;
+use crate::scenario::setup::PERMANENT_SLOT;
 use crate::scenario::trigger::Transition;
 
 /// Whether `value`, the content of the `failover` key, is a pending request.
@@ -61,14 +62,15 @@ impl Inner {
         }
     }
 
-    /// Checks that an agent removes or rewinds its data directory only on request or after divergence.
+    /// Checks that an agent removes or rewinds its data directory only on request, after divergence, or if the WAL that it needs is gone.
     pub(crate) fn check_removal(&mut self, node: Name) {
         // The control file of a crashed primary does not show where its WAL ends, so the primary counts as diverged.
         // An upgraded standby has a copy of the primary's control file until its first start.
         let has_an_end = |data: &Data| (data.control.state == ControlState::ShutDown && !data.standby) || data.control.minimum > 0;
         let server = &self.servers[node];
         let is_intact = server.data.as_ref().is_some_and(|data| !data.half_rewound && has_an_end(data));
-        if server.data.is_some() && !server.found_diverged && !self.checker.reinitialized.contains_key(node) {
+        let is_stale = server.found_wal_missing && self.wanted["quorate"]["reinit_on_missing_wal"] == true;
+        if server.data.is_some() && !server.found_diverged && !is_stale && !self.checker.reinitialized.contains_key(node) {
             self.report(
                 Exemption::UnknownWalEnd.when(!is_intact),
                 format!("SAF14: {node} discards its data unasked, and they have not diverged"),
@@ -88,7 +90,8 @@ impl Inner {
     /// Checks a slot drop. No history outlasts `member_slots_ttl`, so a node that may lead must keep the slots of all streaming members.
     pub(crate) fn check_slot_dropped(&mut self, node: Name, slot: &str) {
         let restores = self.servers.get(slot).is_some_and(|server| server.restores);
-        let is_needed = slot != node && !restores && !self.checker.parked.contains(slot);
+        let is_for_member_or_permanent = crate::name_of(slot).is_some() || slot == PERMANENT_SLOT;
+        let is_needed = is_for_member_or_permanent && slot != node && !restores && !self.checker.parked.contains(slot);
         // `/status` is where the cluster records absent members.
         let is_recorded =
             self.json("status").is_some_and(|status| status["retain_slots"].as_array().is_some_and(|names| names.contains(&slot.into())));

@@ -85,7 +85,7 @@ exemptions! {
     ActionUnderWay: "SAF18" => "It finishes what it began before the pause",
     /// The primary stopped leading between the end of a backup and the write that records it
     BackupUnrecorded: "SAF29" => "before the store has recorded its success",
-    /// After the faults, an operator reinitializes a node that has diverged and that the settings cannot repair
+    /// After the faults, an operator reinitializes a node that has diverged or lacks WAL, and that the settings cannot repair
     OperatorReinitializes: "LIV6" => "A diverged node that no setting can repair",
     /// After the faults, an operator resolves a store rollback, a timeline ID collision or a manual promotion as the manual says
     OperatorDecides: "LIV6, LIV12" => "If no node wins, run a manual failover",

@@ -68,6 +68,7 @@ fn rewind_to(world: &mut Inner, me: Name, source: Name) -> bool {
     data.half_rewound = false;
     data.store_marker.clone_from(&theirs.store_marker);
     if let Some(fork) = data.wal.fork_by_history(&theirs.wal) {
+        data.drop_local_state();
         let lost = data.wal.end().saturating_sub(fork);
         data.wal.truncate(fork);
         data.wal.timeline = data.wal.records.last().map_or(1, |record| record.timeline);

@@ -57,6 +57,7 @@ fn receive(standby: &mut Server, source: Option<&mut Server>, network: &Network,
         return None;
     };
     let open = !source.is_halted() && network.is_open_both_ways(Plane::Postgres, me, source.name);
+    let is_replay_blocked = process.is_replay_blocked(data);
     let receiver = &mut process.receiver;
     receiver.delay = network.link_quality(Plane::Postgres, me).delay.max(network.link_quality(Plane::Postgres, source.name).delay);
     if let Some((from, id)) = receiver.connection {
@@ -74,7 +75,8 @@ fn receive(standby: &mut Server, source: Option<&mut Server>, network: &Network,
         }
     }
     if receiver.connection.is_none() {
-        if receiver.next_attempt > now {
+        // A standby asks for more WAL only when it has replayed its own.
+        if receiver.next_attempt > now || is_replay_blocked {
             return None;
         }
         receiver.next_attempt = now + RETRY;
@@ -115,7 +117,7 @@ fn attempt(data: &Data, source: &Server, now: Duration) -> Attempt {
     if !other.accepts_queries() || matches!(other.phase, Phase::Promoting { .. }) || !slot_is_there || theirs.system_id != data.system_id {
         return Attempt::Refused;
     }
-    if !their_wal.continues(wal) {
+    if !their_wal.continues(wal) || theirs.has_removed_wal_for(data) {
         return Attempt::Refused;
     }
     if !wal.agrees_with(their_wal) {

@@ -12,3 +12,4 @@ mod sites;
 mod slow;
 mod successors;
 mod times;
+mod wal_readers;
