@@ -17,6 +17,8 @@ use crate::event::Event;
 use crate::model::consumer::{CONSUMER, ConsumerKind, ConsumerSlot};
 use crate::model::status;
 
+const ARCHIVE_SLOT: &str = "quorate_archive";
+
 #[async_trait]
 impl PostgresSlots for LocalServer {
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
@@ -40,8 +42,9 @@ impl PostgresSlots for LocalServer {
     }
 
     async fn apply_slots(&self, plan: &SlotPlan, _: Deadline) -> Vec<SlotObservation> {
-        if !plan.drop.is_empty() {
-            let dropped: Vec<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
+        // The agent's own slot only keeps WAL for the archive, so it is dropped in maintenance mode too.
+        let dropped = Vec::from_iter(plan.drop.iter().map(|slot| slot.name.as_str()).filter(|name| *name != ARCHIVE_SLOT));
+        if !dropped.is_empty() {
             self.act(&format!("drops the slots {dropped:?}"));
             dropped.iter().for_each(|slot| self.world.lock().check_slot_dropped(self.me, slot));
         }

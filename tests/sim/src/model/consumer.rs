@@ -6,8 +6,6 @@ use dcs_core::model::Lsn;
 use ha_engine::decide::observation::SlotObservation;
 use ha_engine::ports::{SenderProgress, WalSender};
 
-use super::server::REPLICATION_TIMEOUT;
-
 /// The name of the consumer and of its slot, which the configuration does not declare.
 pub const CONSUMER: &str = "feed";
 /// The process ID of the consumer's WAL sender.
@@ -53,7 +51,7 @@ impl ConsumerSlot {
         })
     }
 
-    pub fn wal_sender(self, sender: ConsumerSender, flushed: u64) -> WalSender {
+    pub fn wal_sender(self, sender: ConsumerSender, flushed: u64, timeout: Duration) -> WalSender {
         WalSender {
             pid: CONSUMER_PID,
             application_name: CONSUMER.to_owned(),
@@ -66,7 +64,7 @@ impl ConsumerSlot {
             sent: Lsn(self.confirmed),
             confirmed: Lsn(self.confirmed),
             last_reply: Some(format!("{:?}", sender.replied_at)),
-            timeout: Some(REPLICATION_TIMEOUT),
+            timeout: Some(timeout),
             progress: SenderProgress { segment: None, queued: self.confirmed },
         }
     }

@@ -128,7 +128,8 @@ pub fn wal_senders(process: &Process, data: &Data) -> Vec<WalSender> {
         timeout: Some(REPLICATION_TIMEOUT),
         ..WalSender::default()
     });
-    let logical = data.consumer_slot.zip(process.consumer).map(|(slot, sender)| slot.wal_sender(sender, data.wal.flushed));
+    let logical =
+        data.consumer_slot.zip(process.consumer).map(|(slot, sender)| slot.wal_sender(sender, data.wal.flushed, REPLICATION_TIMEOUT));
     physical.chain(logical).collect()
 }
 

@@ -8,10 +8,10 @@ use serde_json::Value;
 use super::Inner;
 use super::exemption::Exemption;
 use crate::Name;
+use crate::model::consumer::CONSUMER;
 use crate::model::data::{ControlState, Data};
 use crate::scenario::Scenario;
 use crate::scenario::changes::StoreKey;
-use crate::scenario::setup::PERMANENT_SLOT;
 use crate::scenario::trigger::Transition;
 
 /// Whether `value`, the content of the `failover` key, is a pending request.
@@ -90,8 +90,7 @@ impl Inner {
     /// Checks a slot drop. No history outlasts `member_slots_ttl`, so a node that may lead must keep the slots of all streaming members.
     pub(crate) fn check_slot_dropped(&mut self, node: Name, slot: &str) {
         let restores = self.servers.get(slot).is_some_and(|server| server.restores);
-        let is_for_member_or_permanent = crate::name_of(slot).is_some() || slot == PERMANENT_SLOT;
-        let is_needed = is_for_member_or_permanent && slot != node && !restores && !self.checker.parked.contains(slot);
+        let is_needed = slot != CONSUMER && slot != node && !restores && !self.checker.parked.contains(slot);
         // `/status` is where the cluster records absent members.
         let is_recorded =
             self.json("status").is_some_and(|status| status["retain_slots"].as_array().is_some_and(|names| names.contains(&slot.into())));

@@ -27,6 +27,10 @@ pub fn step(world: &mut Inner) {
     let Inner { repository: Some(repository), servers, now, .. } = world else { return };
     for server in servers.values_mut().filter(|server| !server.is_halted() && *now >= server.disk_stalls_until) {
         let (Some(data), Some(process)) = (&mut server.data, &mut server.process) else { continue };
+        // A promotion asks `restore_command` which timeline IDs are taken.
+        if matches!(process.phase, Phase::Promoting { .. }) && !server.faults.cut_from_repository {
+            data.known_timeline = data.known_timeline.max(repository.last_used_timeline());
+        }
         if process.phase != Phase::Production {
             continue;
         }

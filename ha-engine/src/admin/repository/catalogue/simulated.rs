@@ -68,6 +68,11 @@ impl Content {
         true
     }
 
+    /// Returns the highest timeline ID that has a file in the archive.
+    pub fn last_used_timeline(&self) -> u32 {
+        self.catalogue.systems.last().map_or(1, System::last_used_timeline)
+    }
+
     pub fn has_segment(&self, timeline: u32, number: u64) -> bool {
         self.catalogue.systems.iter().any(|system| system.wal.contains_key(&(timeline, number)))
     }
