@@ -1,5 +1,8 @@
 #![doc = include_str!("../README.md")]
-#![cfg_attr(not(feature = "admin"), allow(dead_code, reason = "`admin` is the only user of some shared types and helpers"))]
+#![cfg_attr(
+    not(feature = "admin"),
+    allow(dead_code, unreachable_pub, unused_imports, reason = "only `admin` uses or exports some shared items")
+)]
 
 #[cfg(feature = "admin")]
 pub mod admin;
@@ -28,11 +31,12 @@ pub use crate::driver::handle::primary_work::NotPrimary;
 pub use crate::driver::handle::reload::{ReloadError, Supervisor, UnappliedConfig};
 #[doc(hidden)]
 pub use crate::driver::handle::stop::StopError;
-pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, ReinitializeRefusal, RestartAnswer, Snapshot};
+pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, RestartAnswer, Snapshot};
 #[doc(inline)]
 pub use crate::routers::Drained;
 #[doc(hidden)]
 pub use crate::stall::Stall;
+pub use crate::types::reinitialize::ReinitializeRefusal;
 pub use crate::types::restart::{RestartRequest, ScheduledRestart};
 #[doc(hidden)]
 pub use crate::types::size::size;

@@ -38,7 +38,9 @@ def main(base, program, released, out):
     # The appended manifest.json overrides the first.
     with tarfile.open(shutil.copyfile(base, out), "a") as archive:
         manifests = []
-        for number, (tag, file, changes) in enumerate([(IMAGE, program, {}), (RELEASED_IMAGE, released, {}), ("localhost/pause:1", os.devnull, pause)]):
+        for number, (tag, file, changes) in enumerate(
+            [(IMAGE, program, {}), (RELEASED_IMAGE, released, {}), ("localhost/pause:1", os.devnull, pause)]
+        ):
             layer = program_layer(file)
             rootfs = image["rootfs"] | {"diff_ids": [*image["rootfs"]["diff_ids"], "sha256:" + hashlib.sha256(layer).hexdigest()]}
             add(archive, f"{number}.tar", layer)

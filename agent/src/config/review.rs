@@ -247,6 +247,17 @@ mod tests {
     }
 
     #[test]
+    fn only_a_change_to_an_invalid_schedule_is_refused() {
+        for key in SCHEDULES {
+            let document = |schedule: &str| Map::from_iter([("quorate".to_owned(), json!({key: schedule}))]);
+            let (valid, invalid) = (document("0 2 * * SUN Europe/Berlin"), document("nightly"));
+            assert_eq!(check_new_schedule(&invalid, &valid), Ok(()));
+            assert_eq!(check_new_schedule(&invalid, &invalid), Ok(()));
+            assert!(check_new_schedule(&valid, &invalid).unwrap_err().starts_with(&format!("`quorate.{key}` cannot be ")));
+        }
+    }
+
+    #[test]
     fn parameter_accepted_by_every_server_is_not_reported() {
         let (document, accepted) = (json!({"postgresql": {"parameters": {"Brand_New": 1}}}), vec!["brand_new".to_owned()]);
         assert_eq!(mistakes_with_accepted_parameters(document.as_object().unwrap(), &[&accepted, &accepted]), []);

@@ -26,6 +26,7 @@ pub(crate) struct Settings {
     /// The configured store and its servers, for messages.
     pub servers: String,
     /// The addresses in `quorate.raft_names`. Unlike the store, it covers witnesses, new members and members whose key has expired.
+    #[cfg_attr(not(feature = "raft"), allow(dead_code, reason = "only the `raft` commands read it"))]
     pub raft_names: BTreeMap<String, String>,
 }
 

@@ -14,10 +14,10 @@ use crate::postgres::datadir::wal::Status;
 use crate::stall::Stall;
 
 /// The archiver's stall timeout if the operation depends on the archiver. After a failure, PostgreSQL pauses for a minute.
-pub(in crate::admin) const STALL_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The archiver's stall timeout if the wait only serves to shorten a shutdown.
-pub(in crate::admin) const OPTIONAL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const OPTIONAL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -32,7 +32,7 @@ const IN_FLIGHT: usize = 2;
 
 /// The state of the archiver's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::admin) enum Backlog {
+pub(super) enum Backlog {
     Short,
     Shrinking(usize),
     /// Files arrive at least as fast as they are archived.
@@ -43,7 +43,7 @@ pub(in crate::admin) enum Backlog {
 
 impl Backlog {
     /// Returns the number of queued files if waiting would shorten the outage. Fails if the backlog would never clear.
-    pub(in crate::admin) fn into_result(self) -> Result<Option<usize>> {
+    pub(super) fn into_result(self) -> Result<Option<usize>> {
         match self {
             Self::Short => Ok(None),
             Self::Shrinking(files) => Ok(Some(files)),
@@ -75,7 +75,7 @@ impl Backlog {
 
 impl Node {
     /// Observes the archiver until its queue is empty or shows a trend.
-    pub(in crate::admin) async fn watch_archiver(&self) -> Result<Backlog> {
+    pub(super) async fn watch_archiver(&self) -> Result<Backlog> {
         let mut waiting = self.ready_files().await?;
         if waiting.is_empty() || self.is_archiving_off().await? {
             return Ok(Backlog::Short);
@@ -103,7 +103,7 @@ impl Node {
     }
 
     /// Waits until the files that are ready now are archived, or until none has been for `limit`. Returns the first file that remains.
-    pub(in crate::admin) async fn await_archiver(&self, limit: Duration) -> Result<Option<String>> {
+    pub(super) async fn await_archiver(&self, limit: Duration) -> Result<Option<String>> {
         let mut waiting = self.ready_files().await?;
         if waiting.is_empty() || self.is_archiving_off().await? {
             return Ok(None);

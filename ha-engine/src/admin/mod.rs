@@ -3,6 +3,7 @@
 //! The agents coordinate through one record in the store, which also holds the state of the cluster's [`Backups`]. An [`Operator`] beside
 //! each engine runs that node's share. An engine without one starts and promotes nothing while an operation forbids that.
 
+mod archiver;
 mod backup;
 mod cutover;
 mod disk;

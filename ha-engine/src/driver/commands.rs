@@ -8,7 +8,6 @@ use dcs_core::model::{ClusterView, DynamicConfig, Role, ServerState};
 use serde_json::{Map, Value};
 use tokio::task::JoinHandle;
 
-use super::handle::ReinitializeRefusal;
 use super::handle::reload::ReloadError;
 use super::handle::{Command, RestartAnswer};
 use super::{Engine, Next, operation};
@@ -19,6 +18,7 @@ use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::{Follower, reinitialize_source};
 use crate::settings::{EffectiveSettings, GlobalConfig, Membership, SettingsError, SettingsSource, by_role};
 use crate::types::observation::Postmaster;
+use crate::types::reinitialize::ReinitializeRefusal;
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 
 /// How long the loop waits for the local configuration files to be read.

@@ -29,6 +29,7 @@ use crate::timings::Timings;
 use crate::types::diagnosis::{Diagnosis, Fencing};
 use crate::types::exclusion::{FailsafeCall, Term};
 use crate::types::observation::{Monitor, PROMOTING, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
+use crate::types::reinitialize::ReinitializeRefusal;
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 use crate::types::server::LocalState;
 use crate::types::wal::WalStatus;
@@ -138,23 +139,6 @@ pub enum RestartAnswer {
     StillStarting,
     /// `restart failed`
     Failed,
-}
-
-/// The reason why a node is not reinitialized. The texts are Patroni's.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReinitializeRefusal {
-    /// There is no leader to copy.
-    #[error("Cluster has no leader, can not reinitialize")]
-    NoLeader,
-    /// This node is the leader.
-    #[error("I am the leader, can not reinitialize")]
-    IsLeader,
-    /// This task is running.
-    #[error("{0} already in progress")]
-    Busy(String),
-    /// Another reason, with its remedy.
-    #[error("{0}")]
-    Other(String),
 }
 
 /// A request to the engine.

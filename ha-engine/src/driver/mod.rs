@@ -156,8 +156,8 @@ impl Engine {
     ///
     /// # Cancel safety
     ///
-    /// Outside maintenance mode, dropping the future or exiting the process [halts](Postgres::halt) a primary. That blocks the thread until
-    /// its sessions have ended, at most five seconds. The lock then expires. A standby keeps running.
+    /// Outside maintenance mode, dropping the future or exiting the process [halts](crate::ports::postgres::PostgresProcess::halt)
+    /// a primary. That blocks the thread until its sessions have ended, at most five seconds. The lock then expires. A standby keeps running.
     pub fn run(mut self) -> impl Future<Output = Ended> + Send {
         // Arm the switch immediately, because a runtime that shuts down may never poll the future.
         let switch = dead_man::Switch::arm(&self);

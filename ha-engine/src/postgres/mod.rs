@@ -111,7 +111,8 @@ pub struct LocalPostgres {
 }
 
 impl LocalPostgres {
-    /// Creates the port without touching the server or its files; [`Postgres::adopt`](crate::ports::Postgres::adopt) inspects them.
+    /// Creates the port without touching the server or its files, which
+    /// [`PostgresProcess::adopt`](crate::ports::postgres::PostgresProcess::adopt) inspects.
     ///
     /// Configuration files outside the data directory get their permissions from the umask that the process started with.
     pub fn new(settings: Arc<EffectiveSettings>, clock: Arc<dyn Clock>) -> Arc<Self> {
@@ -369,7 +370,7 @@ pub(crate) fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Access to the cached state for a [cluster operation](crate::operation).
+/// Access to the cached state for a [cluster operation](crate::admin).
 impl LocalPostgres {
     /// Returns the configured `postgresql.bin_dir`, even while an upgrade's programs override it.
     pub(crate) fn configured_bin_dir(&self) -> PathBuf {

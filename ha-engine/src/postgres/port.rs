@@ -1,4 +1,4 @@
-//! Maps the [`Postgres`] port to the modules that implement it.
+//! Maps the [`Postgres`](crate::ports::Postgres) port to the modules that implement it.
 
 use std::sync::Arc;
 use std::time::Duration;

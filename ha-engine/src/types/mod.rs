@@ -10,6 +10,7 @@ pub(crate) mod operation;
 pub(crate) mod page_format;
 pub(crate) mod preflight;
 pub(crate) mod promise_record;
+pub(crate) mod reinitialize;
 pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod severity;

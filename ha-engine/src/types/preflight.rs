@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::page_format::PageFormat;
 
-/// The field of the member key that names the [withheld settings](crate::ports::Postgres::withheld_settings).
+/// The field of the member key that names the withheld settings.
 pub(crate) const WITHHELD_SETTINGS: &str = "withheld_settings";
 
 /// The result of [`PostgresConfig::preflight`](crate::ports::postgres::PostgresConfig::preflight).

@@ -24,7 +24,7 @@ pub(crate) use dcs_raft::NodeHandle as RaftNode;
 /// An uninhabited type, because this build has no embedded store.
 #[cfg(not(feature = "raft"))]
 #[derive(Clone, Debug)]
-pub enum RaftNode {}
+pub(crate) enum RaftNode {}
 
 /// Returns the stores that this crate's cargo features select. Add others with [`Registry::with`].
 pub fn builtin_stores() -> Registry {

@@ -10,8 +10,8 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
 use crate::admin::Node;
+use crate::admin::archiver;
 use crate::admin::disk::{Converted, Data, Disk, Ledger, Work};
-use crate::admin::local::archiver;
 use crate::admin::local::login::Login;
 use crate::cancel::Cancel;
 use crate::types::operation::request::{Assessment, RecoveryTarget, Request};

@@ -7,6 +7,7 @@ use dcs_core::model::{ClusterView, OperationKey};
 use serde_json::Value;
 
 use crate::admin::disk::Ledger;
+use crate::decide::state::rollback::Marker;
 use crate::types::operation::{Phase, Record};
 
 /// Returns the fixture of each release and operation.
@@ -49,6 +50,15 @@ fn cutover_marker_in_the_released_format_is_read_whole() {
         let copy = tempfile::tempdir().unwrap();
         ledger.write(&copy.path().join("data")).unwrap();
         let rewritten = fs::read_to_string(copy.path().join("data.cutover")).unwrap();
+        assert_keeps(&serde_json::from_str(&stored).unwrap(), &serde_json::from_str(&rewritten).unwrap(), &node.display().to_string());
+    }
+}
+
+#[test]
+fn store_marker_in_the_released_format_is_read_whole() {
+    for node in fixtures().flat_map(|fixture| ["pg1", "pg2", "pg3"].map(|name| fixture.join(name))) {
+        let stored = fs::read_to_string(node.join("data/quorate.store")).unwrap();
+        let rewritten = Marker::parse(&stored).unwrap().to_text();
         assert_keeps(&serde_json::from_str(&stored).unwrap(), &serde_json::from_str(&rewritten).unwrap(), &node.display().to_string());
     }
 }

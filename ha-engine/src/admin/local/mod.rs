@@ -1,6 +1,5 @@
 //! What upgrades, restores and backups share on a node: its ledger, its programs, its files and a private server.
 
-pub(super) mod archiver;
 pub(super) mod checkpoint;
 pub(super) mod consumers;
 pub(super) mod installation;

@@ -12,11 +12,11 @@ use dcs_core::{Deadline, Error};
 use tokio::sync::watch;
 
 use super::Engine;
-use super::handle::ReinitializeRefusal;
 use super::step_down::{self, Cause, StepDown};
 use crate::decide::events::Event;
 use crate::types::observation::TaskKind;
 use crate::types::operation::{FORMER_DATA, Record};
+use crate::types::reinitialize::ReinitializeRefusal;
 
 /// The task name that status output and refusal messages show during a suspension.
 pub(super) const TASK: &str = "a cluster operation";

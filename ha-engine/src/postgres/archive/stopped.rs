@@ -62,7 +62,7 @@ impl LocalPostgres {
         self.archive_segment(&command, segment, cancel).await
     }
 
-    /// See [`Postgres::first_unarchived`](crate::ports::Postgres::first_unarchived).
+    /// See [`PostgresArchive::first_unarchived`](crate::ports::postgres::PostgresArchive::first_unarchived).
     pub(crate) async fn find_first_unarchived(&self, checkpoint: Lsn) -> Option<Lsn> {
         // The segment size is always cached on a server that archives.
         let segments = self.cached().segments?;

@@ -318,4 +318,13 @@ mod tests {
         let expected = [volume(Kind::Wal, 5..=5, 150_000, "/mnt/wal"), volume(Kind::Tablespace, 6..=7, 0, "/mnt/a b")];
         assert_eq!(listed(&root.path().join("data")), expected);
     }
+
+    #[test]
+    fn recorded_volume_lists_in_the_released_format_are_read_whole() {
+        for release in ["cd500ab", "92eb7f6d", "88f66b62"] {
+            let node = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/tests/fixtures/{release}/upgrade/pg1"));
+            let rewritten: String = listed(&node.join("data")).iter().filter_map(Volume::line).collect();
+            assert_eq!(rewritten, fs::read_to_string(node.join("data.volumes")).unwrap(), "{release}");
+        }
+    }
 }

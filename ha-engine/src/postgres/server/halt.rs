@@ -31,7 +31,7 @@ impl Launcher {
 }
 
 impl LocalPostgres {
-    /// See [`Postgres::halt`](crate::ports::Postgres::halt).
+    /// See [`PostgresProcess::halt`](crate::ports::postgres::PostgresProcess::halt).
     pub(crate) fn halt_server(&self) {
         let launched = {
             let mut launcher = locked(&self.launcher);

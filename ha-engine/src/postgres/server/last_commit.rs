@@ -70,7 +70,7 @@ impl LocalPostgres {
         }
     }
 
-    /// See [`Postgres::end_of_commits`](crate::ports::Postgres::end_of_commits).
+    /// See [`PostgresProcess::end_of_commits`](crate::ports::postgres::PostgresProcess::end_of_commits).
     pub(crate) async fn verified_end_of_commits(&self) -> Option<Lsn> {
         let postmaster = self.postmaster().await?;
         let last = self.cached().last_commit.filter(|last| last.postmaster == postmaster.pid())?;

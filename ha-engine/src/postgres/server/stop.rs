@@ -111,7 +111,7 @@ impl LocalPostgres {
         }
     }
 
-    /// See [`Postgres::fence`](crate::ports::Postgres::fence).
+    /// See [`PostgresProcess::fence`](crate::ports::postgres::PostgresProcess::fence).
     pub(crate) async fn kill_server(&self, deadline: Deadline) -> bool {
         self.cached().stops += 1;
         let role = self.role();
