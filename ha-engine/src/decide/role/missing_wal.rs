@@ -90,8 +90,16 @@ fn may_keep_claim(c: &Cycle<'_>) -> bool {
     if c.state.missing_wal.cloned_with.is_some() {
         return true;
     }
-    let may_reinitialize = c.cfg.wal().reinit_on_missing_wal && !c.paused();
-    may_reinitialize && c.state.missing_wal.segment.is_some()
+    // A node that has to wait must not keep the others waiting.
+    is_reinit_due(c) && !c.paused() && c.state.missing_wal.segment.is_some()
+}
+
+/// Whether automatic reinitialization is enabled, and no earlier attempt delays it.
+fn is_reinit_due(c: &Cycle<'_>) -> bool {
+    let now = c.now.moment;
+    let is_too_soon = c.state.missing_wal.reinitialized_at.is_some_and(|at| now < at + MIN_REINIT_INTERVAL);
+    let is_delayed = c.state.repair.retry.delayed_until(now).is_some();
+    c.cfg.wal().reinit_on_missing_wal && !is_too_soon && !is_delayed
 }
 
 /// Probes for missing WAL, and reinitializes the standby if that is due. Runs while the standby follows `plan`. Returns a status line if it
@@ -184,15 +192,9 @@ fn next_clone(c: &mut Cycle<'_>) -> Option<NextClone> {
     {
         return Some(NextClone { reason: Rebuild::NextMethod, methods: later.to_vec() });
     }
-    let now = c.now.moment;
-    let is_due = c.state.missing_wal.reinitialized_at.is_none_or(|at| now >= at + MIN_REINIT_INTERVAL);
-    if !c.cfg.wal().reinit_on_missing_wal || !is_due {
+    if !is_reinit_due(c) || !try_claim(c) {
         return None;
     }
-    if !try_claim(c) {
-        return None;
-    }
-    c.state.missing_wal.reinitialized_at = Some(now);
     Some(NextClone { reason: Rebuild::MissingWal, methods: Vec::new() })
 }
 

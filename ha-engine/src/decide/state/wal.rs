@@ -98,7 +98,7 @@ pub(crate) struct MissingWal {
     pub(crate) cloned_with: Option<Vec<ReplicaMethod>>,
     /// Whether this node claims its turn for an automatic reinitialization.
     pub(crate) claims_turn: bool,
-    /// The time of the last automatic reinitialization.
+    /// The time at which the last automatic reinitialization ended.
     pub(crate) reinitialized_at: Option<Moment>,
 }
 

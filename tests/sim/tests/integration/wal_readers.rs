@@ -75,6 +75,16 @@ fn standby_is_replaced_only_if_its_wal_is_gone() {
     }
 }
 
+/// The leader cannot release its synchronous standby at first, so that standby must keep its data.
+#[test]
+fn refused_replacement_is_repeated_and_delays_no_other() {
+    let script = Script::new(Mode::Strict).with(|it| it.setup.replaces_stale_data = true).tag("c", Tag::NoSync);
+    let script = script.at(5, 40, CutReplication(B)).at(5, 40, CutReplication(C));
+    // Commits wait, so only the crash recovery writes WAL that the standbys lack.
+    let script = script.at(10, 0, PostgresDies(A)).at(30, 0, WalRemoved(A)).at(40, 300, LateSyncWrites(A));
+    script.always_shows(&[Noted("b", Rule::Rebuild), Cloned("c"), Ended(LateSyncWrites(A)), Cloned("b")]);
+}
+
 /// The former primary is rewound, and loses its connection before it is consistent.
 #[test]
 fn rewound_standby_is_replaced_if_its_wal_is_gone() {

@@ -106,6 +106,17 @@ fn reinit_waits_while_another_member_claims_or_clones() {
     }
 }
 
+/// An attempt can fail and keep the data, for example if the WAL cannot be saved.
+#[test]
+fn claim_ends_while_the_next_attempt_is_not_due() {
+    let mut situation = stalled(true);
+    assert!(run(&mut situation, 9, Some("x")).state.missing_wal.claims_turn);
+    situation.state.missing_wal.reinitialized_at = Some(situation.now);
+    let decision = run(&mut situation, 90, Some("x"));
+    assert_eq!((decision.task, decision.state.missing_wal.claims_turn), (None, false));
+    assert!(matches!(run(&mut situation, 20, Some("x")).task, Some(Task::Reinitialize { .. })));
+}
+
 #[test]
 fn greater_name_withdraws_simultaneous_reinit_claim() {
     for (rival, keeps) in [("c", true), ("A", false)] {
