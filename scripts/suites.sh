@@ -25,7 +25,7 @@ suite[clusters]="(binary(scenarios) and not $(declared no_cluster))"
 
 # The budgets of `ci` and of both tiers together, which scripts/check-tiers enforces.
 declare -A most_clusters=([ci]=106 [all]=586)
-declare -A fewest_safety_tests=([ci]=331 [all]=503)
+declare -A fewest_safety_tests=([ci]=332 [all]=504)
 
 # The parts of `make test-all`. The first three need more than `scripts/install-deps test` installs.
 suite[interop]=$(scenario '^interop::')

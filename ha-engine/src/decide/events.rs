@@ -238,9 +238,12 @@ impl State {
             TaskResult::Rewind(RewindOutcome::NotYet(_)) | TaskResult::Unconfirmed => repair.retry.fail(RetryDelays::REWIND, now),
             _ => {}
         }
-        // A reinitialization that its last check refused has another result, and does not count.
-        if matches!(result, TaskResult::Clone(_)) && self.missing_wal.claims_turn {
-            self.missing_wal.reinitialized_at = Some(now);
+        if self.missing_wal.claims_turn {
+            match result {
+                TaskResult::Clone(_) => self.missing_wal.reinitialized_at = Some(now),
+                TaskResult::Rewind(RewindOutcome::NotYet(_)) => self.missing_wal.refused_at = Some(now),
+                _ => {}
+            }
         }
         if result.has_replaced_data() {
             repair.retry.reset();

@@ -98,8 +98,9 @@ fn may_keep_claim(c: &Cycle<'_>) -> bool {
 fn is_reinit_due(c: &Cycle<'_>) -> bool {
     let now = c.now.moment;
     let is_too_soon = c.state.missing_wal.reinitialized_at.is_some_and(|at| now < at + MIN_REINIT_INTERVAL);
-    let is_delayed = c.state.repair.retry.delayed_until(now).is_some();
-    c.cfg.wal().reinit_on_missing_wal && !is_too_soon && !is_delayed
+    // Another standby needs a probe and up to two cycles to claim the turn.
+    let yields_turn = c.state.missing_wal.refused_at.is_some_and(|at| now < at + PROBE_INTERVAL + c.cfg.ttl * 2);
+    c.cfg.wal().reinit_on_missing_wal && !is_too_soon && !yields_turn
 }
 
 /// Probes for missing WAL, and reinitializes the standby if that is due. Runs while the standby follows `plan`. Returns a status line if it

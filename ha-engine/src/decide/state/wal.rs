@@ -100,6 +100,8 @@ pub(crate) struct MissingWal {
     pub(crate) claims_turn: bool,
     /// The time at which the last automatic reinitialization ended.
     pub(crate) reinitialized_at: Option<Moment>,
+    /// The time at which an automatic reinitialization was last refused, because this node may have had the only copy of some commits.
+    pub(crate) refused_at: Option<Moment>,
 }
 
 #[derive(Clone, Debug, Default)]
